@@ -130,6 +130,20 @@ fn a_new_mount_inside_of_data_needs_consent_once() {
 }
 
 #[test]
+fn a_new_mount_inside_of_data_needs_consent_also_after_a_rename_or_a_removal() {
+    let running = Cluster::with(&[with_tmpfs("/a/tmp", database("a:/a"))]);
+    let mut removed = running.clone();
+    removed.change(StackChange::Remove).run(60);
+
+    for cluster in [running, removed] {
+        for named in [database, other] {
+            assert_eq!(cluster.deploy_needs(&[with_tmpfs("/a/tmp", named("a:/a"))]), NOTHING);
+            assert_eq!(cluster.deploy_needs(&[named("a:/a b:/a/b")]), ["data:a"]);
+        }
+    }
+}
+
+#[test]
 fn a_global_service_does_not_take_over_the_data_of_one_agent() {
     let cluster = Cluster::with(&[database("a:/a")]);
     let global = pb::Service { is_global: true, replicas: None, ..other("a:/a") };

@@ -19,7 +19,8 @@ use mesarch_types::{
 };
 
 use super::{
-    Location, Pause, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse, removed::FormerUse,
+    Location, Pause, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse,
+    removed::{FormerUse, MountPoints},
 };
 use crate::{machine::State, model::Task};
 
@@ -73,6 +74,11 @@ impl Use<'_> {
     fn is_confirmed_by(&self, used: &DataUse) -> bool {
         let has_path = self.files.is_none() || Path::new(self.path) == Path::new(&used.path);
         self.service == used.service() && self.id == used.volume && has_path
+    }
+
+    /// Returns true for a new service, which may be a removed one under another name.
+    fn is_added(&self) -> bool {
+        self.stack.services.get(self.service).is_some_and(|own| own.revision.is_none())
     }
 
     fn is_writing_service(&self) -> bool {
@@ -144,6 +150,13 @@ impl State {
     /// new stack.
     pub(crate) fn lost_data(&self, before: Option<&Stack>, after: &Stack) -> Risks {
         let old = before.map_or_else(|| self.former_uses(after), |before| self.uses(before));
+        let mounted = match before {
+            Some(before) => before.mount_points(),
+            None => self
+                .removed_predecessor(after)
+                .map(|removed| removed.mount_points.clone())
+                .unwrap_or_default(),
+        };
         let mut users = BTreeMap::<_, Vec<_>>::new();
         for user in self.uses(after).into_iter().chain(self.uses_of_others(after)) {
             if user.usage.is_some() {
@@ -159,7 +172,8 @@ impl State {
                 continue;
             }
             let remaining = users.get(&lost.id).map(Vec::as_slice).unwrap_or_default();
-            if let Some(reason) = loss(lost, remaining, after).or_else(|| covering(lost, before?, after)) {
+            let reason = loss(lost, remaining, after).or_else(|| covering(lost, &mounted, remaining, after));
+            if let Some(reason) = reason {
                 risks.insert(lost.id.clone(), reason);
             }
         }
@@ -270,7 +284,10 @@ impl State {
         if uses.is_empty() || stack.is_detached_run || stack.is_removing {
             return None;
         }
-        Some(RemovedStack { name: stack.name.to_string(), role: stack.role.clone(), uses })
+
+        let mut mount_points = stack.mount_points();
+        mount_points.retain(|name, _| uses.iter().any(|former| former.service == *name));
+        Some(RemovedStack { name: stack.name.to_string(), role: stack.role.clone(), uses, mount_points })
     }
 
     /// The named volumes and host paths of the instances that a restored backup lacks.
@@ -300,9 +317,13 @@ impl State {
         uses
     }
 
+    fn removed_predecessor(&self, stack: &Stack) -> Option<&RemovedStack> {
+        self.removed_stacks.iter().find(|removed| removed.precedes(stack))
+    }
+
     /// The uses of the removed stack that `stack` succeeds.
     fn former_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
-        let Some(removed) = self.removed_stacks.iter().find(|removed| removed.precedes(stack)) else {
+        let Some(removed) = self.removed_predecessor(stack) else {
             return Vec::new();
         };
         let uses = removed.uses.iter().map(|former| Use {
@@ -464,21 +485,27 @@ fn discontinued<'a>(old: &'a [Use<'a>], new: &[Use<'_>]) -> Vec<&'a Use<'a>> {
     with_data.filter(|own| !new.iter().any(|other| own.is_continued_by(other))).collect()
 }
 
-/// Describes a new, writable mount below the path of a use. The service would no longer see the files there.
-fn covering(old: &Use<'_>, before: &Stack, after: &Stack) -> Option<String> {
-    let Use { service, id, path, .. } = old;
+/// Describes a new, writable mount below the path of a use. The service, or the one that takes its place,
+/// would no longer see the files there. `mounted` is from before the change.
+fn covering(old: &Use<'_>, mounted: &MountPoints, remaining: &[Use<'_>], after: &Stack) -> Option<String> {
+    let Use { id, path, .. } = old;
     if path.is_empty() {
         return None;
     }
 
-    let earlier = &before.target_spec(service)?.template;
-    let kept = &before.services.get(*service)?.anonymous_paths;
-    let inner = after.target_spec(service)?.template.writable_paths().find(|&inner| {
-        let was_mounted =
-            earlier.covers(inner) || earlier.anonymous_paths.contains(inner) || kept.contains(inner);
-        !was_mounted && Path::new(inner).starts_with(path)
-    })?;
-    Some(format!("the new mount of {service} at {inner} would hide a part of the data {id}"))
+    let successors = if after.target_spec(old.service).is_some() {
+        vec![old.service]
+    } else {
+        let added = remaining.iter().filter(|new| new.stack.name == after.name && new.is_added());
+        added.filter(|new| old.is_continued_by(new)).map(|new| new.service).collect()
+    };
+
+    let earlier = mounted.get(old.service)?;
+    successors.into_iter().find_map(|service| {
+        let mut paths = after.target_spec(service)?.template.writable_paths();
+        let inner = paths.find(|&inner| !earlier.contains(inner) && Path::new(inner).starts_with(path))?;
+        Some(format!("the new mount of {service} at {inner} would hide a part of the data {id}"))
+    })
 }
 
 /// Describes the end of a use, unless one of the `remaining` users of its data continues it.
@@ -493,14 +520,13 @@ fn loss(old: &Use<'_>, remaining: &[Use<'_>], after: &Stack) -> Option<String> {
         return Some(format!("{service} would no longer keep the data {id} in {place}"));
     }
 
-    // A new service may be the removed one under another name, so it needs the data at the same path. A
-    // reader or a job, such as a backup, does not replace a server.
+    // A new service needs the data at the same path. A reader or a job, such as a backup, does not replace a
+    // server.
     let has_successor = remaining.iter().any(|new| {
-        let is_added = new.stack.services.get(new.service).is_some_and(|own| own.revision.is_none());
         // A global service would start without the data on all other agents.
         let is_global = new.stack.target_spec(new.service).is_some_and(|spec| spec.is_global);
         let takes_over = old.is_continued_by(new) && (old.agent.is_none() || !is_global);
-        (!is_added || takes_over) && (new.is_writing_service() || !old.is_writing_service())
+        (!new.is_added() || takes_over) && (new.is_writing_service() || !old.is_writing_service())
     });
     if has_successor {
         None
@@ -531,6 +557,16 @@ impl Stack {
     pub(super) fn target_specs(&self) -> impl Iterator<Item = (&str, &ServiceSpec)> {
         let deployed = self.services.iter().filter(|(_, service)| service.one_off.is_none());
         deployed.filter_map(|(name, _)| Some((name.as_str(), self.target_spec(name)?)))
+    }
+
+    fn mount_points(&self) -> MountPoints {
+        let mut all = MountPoints::new();
+        for (name, spec) in self.target_specs() {
+            let declared = spec.template.mounts.keys().chain(spec.template.writable_paths());
+            let reported = self.services.get(name).into_iter().flat_map(|service| &service.anonymous_paths);
+            all.insert(name.to_owned(), declared.chain(reported).cloned().collect());
+        }
+        all
     }
 
     /// Returns true if the definition in force of a service has this data.

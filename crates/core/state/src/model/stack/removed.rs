@@ -1,10 +1,15 @@
 //! The uses of data in removed stacks. The rule of consent compares the next deploy with them, so that a
 //! removal and a deploy need the same consents as the deploy alone.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use mesarch_types::{Role, data::VolumeId};
 use minicbor::{Decode, Encode};
 
 use super::Stack;
+
+/// The container paths of the mounts and anonymous volumes, by service.
+pub(super) type MountPoints = BTreeMap<String, BTreeSet<String>>;
 
 /// A removed stack that has left data.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -15,6 +20,8 @@ pub(crate) struct RemovedStack {
     pub(super) role: Role,
     #[n(2)]
     pub(super) uses: Vec<FormerUse>,
+    #[n(3)]
+    pub(super) mount_points: MountPoints,
 }
 
 /// The stored form of `Use` in `consent.rs`, which explains the fields.
