@@ -273,11 +273,7 @@ fn outgoing(
 /// Completes an inventory with the uses in the marks. A slow disk delays the attachment, until the link ends.
 async fn add_data_uses(mut message: FromAgent, work_dir: Arc<Path>) -> FromAgent {
     if let Some(from_agent::Kind::Inventory(inventory)) = &mut message.kind {
-        // A damaged mark must not cut off all tasks of the agent.
-        let uses = last_uses(&work_dir).await.unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot read the marks; after a restore, deploy the newest files");
-            Vec::new()
-        });
+        let uses = last_uses(&work_dir).await;
         inventory.data_uses.extend(uses.into_iter().map(|used| DataUse {
             stack: used.stack,
             role: used.role,

@@ -39,11 +39,19 @@ pub(super) async fn record(marks: &Marks, id: &VolumeId, uses: Vec<DataUse>) -> 
 
 /// The uses in all marks of an agent, newest first. Needs neither the volumes' disks nor Docker.
 ///
-/// # Errors
-/// Returns an error if the marks cannot be read.
-pub async fn last_uses(work_dir: &Path) -> io::Result<Vec<DataUse>> {
-    let marks = Marks::new(work_dir).all().await?;
-    let mut uses: Vec<_> = marks.into_iter().flat_map(|mark| mark.uses).collect();
+/// An unreadable mark is only logged, because it must neither hide the others nor keep the agent from
+/// attaching. Each survey of its volume fails, and so does each start on it.
+pub async fn last_uses(work_dir: &Path) -> Vec<DataUse> {
+    let marks = Marks::new(work_dir).read_each().await.unwrap_or_else(|error| vec![Err(error)]);
+    let mut uses = Vec::new();
+    for mark in marks {
+        match mark {
+            Ok(mark) => uses.extend(mark.uses),
+            Err(error) => {
+                tracing::error!(%error, "cannot read a mark; after a restore, deploy the newest files");
+            }
+        }
+    }
     uses.sort_by_key(|used| Reverse(used.version()));
 
     let mut bytes = 0;
@@ -51,5 +59,5 @@ pub async fn last_uses(work_dir: &Path) -> io::Result<Vec<DataUse>> {
         bytes += cbor::encoded_len(used);
         bytes <= REPORT_BYTES_MAX
     });
-    Ok(uses)
+    uses
 }

@@ -19,6 +19,7 @@ use super::{
     folder_id::FolderId,
     hash,
     source::{Content, Source},
+    with_path,
 };
 use crate::{
     process::{ProcessId, ProcessState},
@@ -253,6 +254,11 @@ impl Marks {
 
     /// The marks of all used volumes.
     pub(super) async fn all(&self) -> io::Result<Vec<Mark>> {
+        self.read_each().await?.into_iter().collect()
+    }
+
+    /// Like [`Self::all`], with a result for each mark.
+    pub(super) async fn read_each(&self) -> io::Result<Vec<io::Result<Mark>>> {
         blocking_at(&self.0, |all| {
             let entries = match fs::read_dir(all) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -260,7 +266,8 @@ impl Marks {
             };
             let mut marks = Vec::new();
             for entry in entries {
-                marks.extend(read(&entry?.path())?);
+                let directory = entry?.path();
+                marks.extend(read(&directory).map_err(|error| with_path(&directory, &error)).transpose());
             }
             Ok(marks)
         })

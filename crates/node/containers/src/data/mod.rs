@@ -166,7 +166,11 @@ async fn blocking_at<T: Send + 'static>(
     let guard = lock.lock_owned().await;
     spawn_blocking(move || {
         let _guard = guard;
-        work(&path).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
+        work(&path).map_err(|error| with_path(&path, &error))
     })
     .await?
+}
+
+fn with_path(path: &Path, error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

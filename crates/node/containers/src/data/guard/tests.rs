@@ -132,7 +132,12 @@ async fn a_mark_keeps_the_last_start_of_each_slot() {
         prepare(&Arc::new(container), Store::WorkDir, &[], &[]).await.unwrap();
     }
 
-    let uses = last_uses(&machine.settings.work_dir).await.unwrap();
+    // The damaged mark of another volume does not hide them.
+    let damaged = machine.settings.work_dir.join("data/marks/other");
+    fs::create_dir(&damaged).unwrap();
+    fs::write(damaged.join("mark.json"), "{").unwrap();
+
+    let uses = last_uses(&machine.settings.work_dir).await;
     let tasks: Vec<_> = uses.iter().map(|used| used.task.as_str()).collect();
     assert_eq!(tasks, ["shop_db.1.1000-0", "shop_db.2.a00-0"]);
 }
