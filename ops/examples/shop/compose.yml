@@ -17,6 +17,8 @@ services:
         traefik.http.routers.web.rule: Host(`shop.example.org`)
         traefik.http.routers.web.tls: "true"
     x-mesarch:
+      # For HAProxy and Prometheus. Traefik needs only its labels.
+      discovery: true
       secret_env: { PGPASSWORD: shop/db-password }
   db:
     image: postgres:17

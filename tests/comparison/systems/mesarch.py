@@ -10,6 +10,7 @@ services:
     image: {image}
     command: [/workload, service, {label}]
     ports: [{port}]
+    x-mesarch: {{ discovery: true }}
     deploy: {{ replicas: {replicas} }}
 """
 

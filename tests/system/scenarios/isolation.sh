@@ -134,7 +134,7 @@ start_node1() {
 
 deploy_each_kind_of_port() {
   deploy alice shop >shop.log 2>&1 <<END
-  db: { $server, ports: [8000] }
+  db: { $server, ports: [8000], x-mesarch: { discovery: true } }
   web: { $server, ports: ["8080:8000"] }
   direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
   local: { $server, ports: [{ target: 8000, published: 31901, mode: host, host_ip: 127.0.0.1 }] }
@@ -344,15 +344,29 @@ check_lost_forwarder() {
   check 'an address outlasts the forwarder' reaches names_reader "$address:8000"
 }
 
+check_ports_of_containers() {
+  : A container has no port on its agent unless its file asks for one.
+  reaches shop_web db:8000
+  reaches prometheus 10.0.0.11:8080
+  check 'Docker maps no port' lacks ':[0-9]*->' docker ps --format '{{.Ports}}'
+  check 'no offered port is open' lacks ':31[0-9][0-9][0-9] ' at a1 ss --listening --tcp --numeric
+
+  token=$(mesarch user add prometheus --metrics-only)
+  check 'the deploy names the setting' grep --quiet x-mesarch.discovery shop.log
+  check 'discovery names the setting' eventually prints x-mesarch.discovery \
+    http --insecure --header "Authorization: Bearer $token" https://10.0.0.1:5050/v1/discovery/prometheus
+}
+
 case_names_and_addresses_belong_to_one_stack_and_follow_its_deploys() {
   set_up
   start_node1
-  deploy alice shop <<END
+  deploy alice shop >shop.log 2>&1 <<END
   db: { $server, ports: [8000] }
   web: { $server, ports: ["8080:8000"] }
 END
   deploy bob blog <<<"  box: { $idle, networks: [back] }"
 
+  check_ports_of_containers
   check_names_of_stacks
   address=$(lookup names_reader store)
   check_names_follow_deploys

@@ -36,6 +36,7 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         published,
         published_addresses,
         aliases,
+        is_discoverable,
     } = spec;
 
     let minimal = pb::Service {
@@ -67,6 +68,7 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         job: job.as_ref().zip(defaults.job.as_ref()).map(|(job, defaults)| job_of(job, defaults)),
         labels: labels.clone(),
         aliases: aliases.iter().cloned().collect(),
+        is_discoverable: *is_discoverable,
         ..minimal
     }
 }
@@ -156,7 +158,7 @@ fn ports(ports: &[Port], published: &BTreeMap<u16, u16>, addresses: &BTreeMap<u1
     for port in ports {
         let leads_here = |(number, target): &(u16, u16)| {
             let address = addresses.get(number).copied().filter(IpAddr::is_loopback);
-            *port == Port { target: Some(*target), host: None, is_udp: false, address }
+            *port == Port { target: Some(*target), host: None, is_udp: false, address, ..*port }
         };
         all.push(match unjoined.iter().position(leads_here) {
             Some(position) => on_every_agent(unjoined.remove(position)),

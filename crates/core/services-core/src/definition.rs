@@ -325,6 +325,19 @@ fn host_address(port: &pb::Port) -> Option<IpAddr> {
     }
 }
 
+/// Returns true if a port of a service needs a port on the agent of the instance. A container has one only on
+/// request: the forwarder dials its own address, also for a port that is published on every agent.
+fn needs_agent_port(service: &pb::Service, port: &pb::Port) -> bool {
+    let listens_on_agent_port = port.target == 0 || !service.task.as_ref().is_some_and(has_own_network);
+    if listens_on_agent_port {
+        return true;
+    }
+
+    // With an address, the port is published either on its own agent, or on the loopback of every agent.
+    // Discovery must not open the latter to the cluster.
+    if host_address(port).is_some() { port.published == 0 } else { service.is_discoverable }
+}
+
 fn published_addresses(service: &pb::Service) -> BTreeMap<u16, IpAddr> {
     let published = service.ports.iter().take(PORTS_MAX).filter(|port| port.published != 0);
     published.filter_map(|port| Some((u16::try_from(port.published).ok()?, given_address(port)?))).collect()
@@ -451,6 +464,7 @@ impl Compiler<'_> {
             published: self.published(),
             published_addresses: published_addresses(service),
             aliases: self.aliases(),
+            is_discoverable: service.is_discoverable,
             is_global: service.is_global,
             replicas: service.replicas,
             depends_on: service
@@ -672,14 +686,29 @@ impl Compiler<'_> {
 
             let target = u16::try_from(port.target).ok().filter(|number| *number > 0);
             let host = u16::try_from(port.host).ok().filter(|number| *number > 0);
-            ports.push(Port { target, host, is_udp: port.is_udp, address: host_address(port) });
+            ports.push(Port {
+                target,
+                host,
+                is_udp: port.is_udp,
+                address: host_address(port),
+                is_container_only: !needs_agent_port(self.service, port),
+            });
         }
 
         for target in self.traefik_ports(&ports, exposed) {
-            if !ports.iter().any(|port| !port.is_udp && port.target == Some(target) && !port.is_on_loopback())
-            {
-                ports.push(Port { target: Some(target), host: None, is_udp: false, address: None });
+            let declared = ports
+                .iter_mut()
+                .find(|port| !port.is_udp && port.target == Some(target) && !port.is_on_loopback());
+            match declared {
+                Some(port) => port.is_container_only = false,
+                None => ports.push(Port { target: Some(target), ..Port::default() }),
             }
+        }
+
+        if self.service.is_discoverable && ports.iter().all(Port::is_on_loopback) {
+            self.fail(
+                "x-mesarch.discovery: needs an item of `ports` that is not on loopback, such as `3000`",
+            );
         }
         ports
     }
@@ -695,7 +724,7 @@ impl Compiler<'_> {
         // Labels without a port mean the first TCP port, which may be an exposed one.
         let first_exposed = exposed.iter().find(|range| !range.is_udp).map(|range| range.first);
         let mut candidates = ports.to_vec();
-        candidates.push(Port { target: first_exposed, host: None, is_udp: false, address: None });
+        candidates.push(Port { target: first_exposed, ..Port::default() });
         let config =
             traefik::Config::parse(&service.name, &service.labels, &candidates, service.job.is_some());
 

@@ -70,6 +70,7 @@ impl Fields {
         fields.hide("depends_on", &spec.depends_on);
         fields.hide("placement", &spec.placement);
         fields.hide("deploy.labels", &spec.labels);
+        fields.show("discovery", spec.is_discoverable);
 
         for (port, target) in &spec.published {
             let address = spec.published_addresses.get(port).map(|address| format!(" from {address}"));
@@ -203,8 +204,13 @@ impl Fields {
 }
 
 fn port(port: &Port) -> String {
+    let protocol = if port.is_udp { "/udp" } else { "" };
+    let address = port.address.map(|address| format!("{address}:")).unwrap_or_default();
+    if port.is_container_only {
+        return format!("{address}{}{protocol}", port.target.unwrap_or_default());
+    }
+
     let host = port.host.map_or("any".to_owned(), |host| host.to_string());
     let target = port.target.map(|target| format!(":{target}")).unwrap_or_default();
-    let address = port.address.map(|address| format!("{address}:")).unwrap_or_default();
-    format!("{address}{host}{target}{}", if port.is_udp { "/udp" } else { "" })
+    format!("{address}{host}{target}{protocol}")
 }

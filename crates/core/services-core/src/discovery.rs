@@ -23,7 +23,7 @@ pub struct Endpoint<'a> {
 impl Endpoint<'_> {
     /// The targets of the TCP or UDP ports, each with its port on the agent. Ports on loopback are left out.
     pub fn ports(&self, is_udp: bool) -> impl Iterator<Item = (u16, u16)> {
-        let ports = self.spec.template.ports.iter().zip(&self.instance.ports);
+        let ports = self.spec.template.agent_ports().zip(&self.instance.ports);
         ports
             .filter(move |(port, _)| port.is_udp == is_udp && !port.is_on_loopback())
             .map(|(port, host)| (port.target.unwrap_or(*host), *host))
@@ -58,6 +58,18 @@ pub fn ready_instances<'a>(
         }
         Some(Endpoint { task, instance, spec, agent: &agent.spec })
     })
+}
+
+/// Returns advice for a user who misses a service or one of its ports, if the definition is the reason.
+pub fn discovery_advice(spec: &ServiceSpec) -> Option<&'static str> {
+    const ADVICE: &str =
+        "discovery lists a port only if the service has it in `ports`, and has `x-mesarch.discovery: true`";
+
+    let template = &spec.template;
+    let has_unlisted_port =
+        template.ports.iter().any(|port| port.is_container_only && !port.is_on_loopback());
+    let only_exposes = template.ports.is_empty() && !template.exposed_ports.is_empty();
+    if has_unlisted_port || only_exposes { Some(ADVICE) } else { None }
 }
 
 /// Returns true if the last report about an instance says that it is ready.

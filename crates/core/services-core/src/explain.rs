@@ -389,7 +389,7 @@ fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> S
 fn ports(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> String {
     let lacking =
         agents.iter().find_map(|agent| lacking_port(view, target, agent, &available(view, target, agent)));
-    let fixed: Vec<_> = target.spec.template.ports.iter().map(|port| port.host).collect();
+    let fixed: Vec<_> = target.spec.template.agent_ports().map(|port| port.host).collect();
     match (lacking, &fixed[..]) {
         (Some(port), _) | (None, &[Some(port)]) => format!("port {port}: in use ({})", agent_count(agents)),
         _ => format!("ports: too few of those in the agents' --resources are free ({})", agent_count(agents)),

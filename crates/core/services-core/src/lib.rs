@@ -98,7 +98,7 @@ pub use context::{Inputs, Pull, PullResults};
 pub use decision::{Decision, decide};
 pub use decompile::decompile;
 pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve_memory_limit};
-pub use discovery::{Endpoint, ready_instances};
+pub use discovery::{Endpoint, discovery_advice, ready_instances};
 pub use explain::{SinglePoint, explain, single_point_of_failure};
 pub use plan::plan;
 pub use present_images::PresentImages;

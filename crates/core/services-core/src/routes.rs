@@ -214,12 +214,15 @@ fn instance(
     current: &ServiceSpec,
 ) -> Option<pb::Instance> {
     let agent = state.remembered_agent(&record.agent)?;
-    // Of two ports with one target, the first one counts.
-    let tcp = own.template.ports.iter().zip(&record.ports).filter(|(port, _)| !port.is_udp).rev();
-    let host_ports: BTreeMap<u32, u32> =
-        tcp.map(|(port, host)| (port.target.unwrap_or(*host).into(), (*host).into())).collect();
-    let still_possible =
-        current.published.iter().filter(|(_, target)| host_ports.contains_key(&(**target).into()));
+    let mut host_ports = BTreeMap::<u32, u32>::new();
+    for (port, host) in own.template.agent_ports().zip(&record.ports).filter(|(port, _)| !port.is_udp) {
+        // Of two ports with one target, the first one counts.
+        host_ports.entry(port.target.unwrap_or(*host).into()).or_insert(u32::from(*host));
+    }
+
+    let tcp = own.template.ports.iter().filter(|port| !port.is_udp);
+    let targets: BTreeSet<u16> = tcp.filter_map(|port| port.target.or(port.host)).collect();
+    let still_possible = current.published.iter().filter(|(_, target)| targets.contains(*target));
     let published =
         still_possible.chain(&own.published).map(|(port, target)| ((*port).into(), (*target).into()));
 

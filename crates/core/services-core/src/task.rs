@@ -44,7 +44,7 @@ pub(crate) fn overlay(
     let base = template_task(template);
     let id = stack.task_id(&launch.service, launch.slot, template.fingerprint, position);
 
-    let ports: Vec<_> = template.ports.iter().copied().zip(launch.ports.iter().copied()).collect();
+    let ports: Vec<_> = template.agent_ports().copied().zip(launch.ports.iter().copied()).collect();
     let is_mapped = has_own_network(&base);
 
     let mut labels = data_labels(context, spec, launch);
@@ -189,7 +189,10 @@ fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
     if spec.job.is_some() {
         variables.push(variable(TASK_INDEX_VARIABLE, (launch.slot.number - 1).to_string()));
     }
-    for (index, port) in launch.ports.iter().enumerate() {
+
+    // The number in a name is the position in the file, so it stays when another port opens on the agent.
+    let on_agent = spec.template.ports.iter().enumerate().filter(|(_, port)| !port.is_container_only);
+    for ((index, _), port) in on_agent.zip(&launch.ports) {
         variables.push(variable(&format!("PORT{index}"), port.to_string()));
     }
     Environment { variables }
@@ -210,8 +213,12 @@ fn listening_port((port, host): &(Port, u16), is_mapped: bool) -> u16 {
 
 fn check_ports_label(template: &Template, ports: &[(Port, u16)], is_mapped: bool) -> v1::Label {
     let tcp = ports.iter().filter(|(port, _)| !port.is_udp);
-    let checked = tcp.map(|port| listening_port(port, is_mapped)).chain(checked_exposed_ports(template));
-    let numbers: Vec<_> = checked.map(|port| port.to_string()).collect();
+    let mut checked: Vec<_> = tcp.map(|port| listening_port(port, is_mapped)).collect();
+    let in_container = template.ports.iter().filter(|port| port.is_container_only && !port.is_udp);
+    checked.extend(in_container.filter_map(|port| port.target));
+    checked.extend(checked_exposed_ports(template));
+
+    let numbers: Vec<_> = checked.iter().map(u16::to_string).collect();
     label(CHECK_PORTS_LABEL, numbers.join(" "))
 }
 

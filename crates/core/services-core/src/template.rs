@@ -23,7 +23,7 @@ pub fn is_memory_limited(state: &State, role: &Role) -> bool {
     state.quota(&role.top_level().into()).is_some_and(|quota| quota.limits().get_exact("mem").is_some())
 }
 
-/// Returns true if the ports of a task are mapped into a container.
+/// Returns true if a task is a container with its own IP address.
 pub fn has_own_network(task: &TaskInfo) -> bool {
     let docker = task.container.as_ref().and_then(|container| container.docker.as_ref());
     docker.is_some_and(|docker| !matches!(docker.network(), Network::Host | Network::None))

@@ -174,6 +174,7 @@ const EXTENSION: &[Row] = &[
     Row::read("backoff_max", |field, draft| draft.service.backoff_max_ms = field.duration_ms()),
     Row::section("check", health::CHECK),
     Row::read("deadline", |field, draft| draft.update().deadline_ms = field.positive_duration_ms()),
+    Row::read("discovery", |field, draft| draft.service.is_discoverable = field.is_true()),
     Row::read("ephemeral", |field, draft| draft.service.is_ephemeral = field.is_true()),
     Row::read("fetch", |field, draft| draft.urls = field.texts()),
     Row::read("overlap", |field, draft| draft.job.set_overlap(field.choice(OVERLAPS).unwrap_or_default())),

@@ -117,8 +117,8 @@ pub(crate) fn allocate(
         return Err(WaitReason::Resources);
     }
 
-    let mut ports = vec![0; template.ports.len()];
-    let mut wanted: Vec<_> = template.ports.iter().enumerate().collect();
+    let mut wanted: Vec<_> = template.agent_ports().enumerate().collect();
+    let mut ports = vec![0; wanted.len()];
     // A dynamic port must not take a fixed one.
     wanted.sort_by_key(|(_, port)| port.host.is_none());
     for (index, port) in wanted {

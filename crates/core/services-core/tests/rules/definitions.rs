@@ -48,6 +48,7 @@ fn each_error_names_its_field() {
         (Service { ports: vec![Port { address: "lo".into(), ..Port::default() }], ..good() }, "lo is no IP address"),
         (Service { ports: vec![Port { target: 65_536, ..Port::default() }], ..good() }, "ports: must be"),
         (Service { ports: vec![Port::default(); 513], ..good() }, "513 exceed the limit of 512; with `network_mode: host`"),
+        (Service { is_discoverable: true, ..good() }, "discovery: needs an item of `ports`"),
         (Service { exposed_ports: vec![Default::default()], ..good() }, "expose: must be ports"),
         (Service { aliases: vec!["a..b".into()], ..good() }, "aliases: a..b is no host name"),
         (Service { aliases: vec!["a".into(); 33], ..good() }, "aliases: 33 exceed"),
@@ -221,7 +222,7 @@ fn an_instance_gets_its_ports_and_its_check_connects_to_the_right_one() {
         Port { target: 3000, ..Port::default() },
         Port { host: 31009, target: 53, is_udp: true, ..Port::default() },
     ];
-    let mut plain = Service { ports, ..service("web", "v1", 1) };
+    let mut plain = Service { ports, is_discoverable: true, ..service("web", "v1", 1) };
     let check = json!({"type": "TCP", "tcp": {"port": 3000}});
     plain.task.as_mut().unwrap().health_check = serde_json::from_value(check).unwrap();
     for (service, is_mapped) in [(plain.clone(), false), (in_docker(plain, json!([])), true)] {

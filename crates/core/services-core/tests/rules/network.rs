@@ -8,7 +8,8 @@ use mesarch_proto::{
 };
 use mesarch_routes::{Lookup, Table};
 use mesarch_services_core::{
-    Affected, RouteFeed, RouteIndex, StackRoutes, compile, framework_spec, plan, traefik,
+    Affected, RouteFeed, RouteIndex, StackRoutes, compile, discovery_advice, framework_spec, plan,
+    ready_instances, traefik,
 };
 use mesarch_state::{
     Command, Outcome,
@@ -366,6 +367,61 @@ fn an_instance_publishes_only_the_ports_and_addresses_of_its_file() {
         let address = table.route("shop/web").and_then(|route| route.service.published_addresses.get(&80));
         assert_eq!(address.map(String::as_str), on_every_agent, "{port:?}");
     }
+}
+
+#[test]
+fn a_container_has_a_port_on_its_agent_only_if_its_file_asks_for_one() {
+    let with_second_port = |published, address: &str| {
+        let first = pb::Port { target: 9100, ..Default::default() };
+        let second = pb::Port { target: 3000, published, address: address.into(), ..Default::default() };
+        pb::Service { ports: vec![first, second], ..container("web", 1) }
+    };
+    let discoverable = |service: pb::Service| pb::Service { is_discoverable: true, ..service };
+    let route = "http.services.a.loadbalancer.server.port=3000";
+    for (service, expected) in [
+        (with_second_port(0, ""), vec![]),
+        (with_second_port(8080, ""), vec![]),
+        (with_second_port(8080, "127.0.0.1"), vec![]),
+        (with_second_port(0, "0.0.0.0"), vec![3000_u32]),
+        (labelled(with_second_port(0, ""), route), vec![3000]),
+        (discoverable(with_second_port(8080, "")), vec![9100, 3000]),
+        (discoverable(with_second_port(8080, "127.0.0.1")), vec![9100]),
+    ] {
+        let cluster = Cluster::with(std::slice::from_ref(&service));
+        let task = info(&cluster.task("web"));
+        assert_eq!(mesarch_mesos_api::ports::host_ports(&task).len(), expected.len(), "{service:?}");
+        assert_eq!(task.resources.iter().all(|resource| resource.name != "ports"), expected.is_empty());
+
+        let mappings = task.container.unwrap().docker.unwrap().port_mappings;
+        let mapped: BTreeMap<_, _> =
+            mappings.iter().map(|port| (port.container_port, port.host_port)).collect();
+        assert_eq!(mappings.iter().map(|port| port.container_port).collect::<Vec<_>>(), expected);
+
+        let variables = task.command.unwrap().environment.unwrap().variables;
+        let second = variables.into_iter().find(|variable| variable.name == "PORT1");
+        assert_eq!(second.and_then(|variable| variable.value), mapped.get(&3000).map(u32::to_string));
+
+        let mut listed = BTreeMap::<u32, u32>::new();
+        for endpoint in ready_instances(cluster.state(), cluster.stack(), "web") {
+            listed.extend(endpoint.ports(false).map(|(target, host)| (u32::from(target), u32::from(host))));
+        }
+        assert_eq!(listed, mapped);
+        let advice = discovery_advice(cluster.stack().current_spec("web").unwrap());
+        assert_eq!(advice.is_none(), service.is_discoverable, "{service:?}");
+    }
+}
+
+#[test]
+fn a_new_published_port_leads_to_an_old_container_without_a_port_on_its_agent() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[published(container("web", 1), 0, 3000)]).run(60);
+    let old = cluster.task("web").spec.id.clone();
+    cluster.deploy(&[published(in_docker(service("web", "hang", 1), json!([])), 8080, 3000)]).run(1);
+
+    let table = table(&cluster);
+    let instance = table.route("shop/web").unwrap().instances.get(old.as_str()).unwrap();
+    assert!(instance.has_own_network && instance.host_ports.is_empty());
+    assert_eq!(instance.published.get(&8080), Some(&3000));
 }
 
 #[test]

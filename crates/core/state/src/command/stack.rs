@@ -285,7 +285,7 @@ pub struct InstanceLaunch {
     /// The resources of the task, allocated to the role.
     #[n(4)]
     pub resources: Resources,
-    /// The ports among them, in the order of the template.
+    /// The ports on the agent, one for each of the template's `agent_ports`.
     #[n(5)]
     pub ports: Vec<u16>,
     /// Encoding of a `mesos.v1.TaskInfo` that is merged into the template. The log thus has a template's

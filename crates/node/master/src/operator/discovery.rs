@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesarch_mesos_api::url::authority;
-use mesarch_services_core::{ready_instances, traefik};
+use mesarch_services_core::{discovery_advice, ready_instances, traefik};
 use mesarch_state::{
     Published, State,
     model::stack::{ServiceSpec, Stack},
@@ -67,8 +67,17 @@ fn target_groups(state: &State, stack: &Stack) -> Vec<Value> {
     let mut groups = Vec::new();
     for service in stack.services.keys() {
         let Some(spec) = stack.current_spec(service) else { continue };
-        let own = service_labels(spec);
+        if let Some(advice) = discovery_advice(spec) {
+            // Prometheus ignores a group without targets. It is for the user who searches this document.
+            let labels = json!({
+                "__meta_mesarch_stack": &*stack.name,
+                "__meta_mesarch_service": service,
+                "__meta_mesarch_advice": advice,
+            });
+            groups.push(json!({ "targets": [], "labels": labels }));
+        }
 
+        let own = service_labels(spec);
         for endpoint in ready_instances(state, stack, service) {
             for (target, port) in endpoint.ports(false) {
                 let fixed = [

@@ -116,7 +116,7 @@ fn check_network(permissions: &Permissions, role: &Role, spec: &ServiceSpec) -> 
 pub(crate) fn publications(spec: &ServiceSpec) -> Vec<String> {
     let published = port_ranges(spec.published.keys().copied());
     let mut found: Vec<_> = published.iter().map(|ports| format!("published port {ports}")).collect();
-    let on_host = || spec.template.ports.iter().filter(|port| port.address.is_some());
+    let on_host = || spec.template.agent_ports().filter(|port| port.address.is_some());
     let fixed = port_ranges(on_host().filter_map(|port| port.host));
     found.extend(fixed.iter().map(|ports| format!("host port {ports}")));
     found.extend(on_host().any(|port| port.host.is_none()).then(|| "any host port".to_owned()));

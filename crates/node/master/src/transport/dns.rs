@@ -15,11 +15,11 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::abortable, stream::FuturesUnordered};
-use mesarch_services_core::{Endpoint, ready_instances};
+use mesarch_services_core::{Endpoint, discovery_advice, ready_instances};
 use mesarch_state::{State, model::stack::Stack};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, QCLASS, QTYPE, RCODE, ResourceRecord, TYPE,
-    rdata::{OPT, RData, SOA, SRV},
+    rdata::{OPT, RData, SOA, SRV, TXT},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -205,6 +205,8 @@ fn not_implemented(query: &[u8]) -> Option<Vec<u8>> {
 struct Records {
     addresses: BTreeSet<IpAddr>,
     targets: Vec<SrvTarget>,
+    /// Explains an empty answer to the user of a tool such as `dig`.
+    advice: Option<&'static str>,
 }
 
 /// The target of an SRV record.
@@ -277,6 +279,10 @@ fn service_records(state: &State, stack: &Stack, service: &str, labels: &[&str])
         }
         _ => return None,
     }
+
+    if records.addresses.is_empty() && records.targets.is_empty() {
+        records.advice = stack.current_spec(service).and_then(|spec| discovery_advice(spec));
+    }
     Some(records)
 }
 
@@ -302,7 +308,7 @@ fn add_records<'a>(
     question: &simple_dns::Question<'a>,
 ) -> RCODE {
     let code = if records.is_some() { RCODE::NoError } else { RCODE::NameError };
-    let Records { addresses, targets } = records.unwrap_or_default();
+    let Records { addresses, targets, advice } = records.unwrap_or_default();
 
     for data in addresses.into_iter().map(address_data) {
         if question.qtype == QTYPE::TYPE(data.type_code()) {
@@ -335,6 +341,10 @@ fn add_records<'a>(
         reply.name_servers.push(record(owned_name(ZONE), RData::SOA(soa)));
     }
 
+    if let Some(text) = advice.and_then(|advice| TXT::try_from(advice).ok()) {
+        reply.additional_records.push(record(question.qname.clone(), RData::TXT(text)));
+    }
+
     reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
     code
 }
@@ -354,7 +364,7 @@ mod tests {
     use super::*;
 
     /// A cluster in which `shop/Web` has these ready instances on the agent at 10.0.0.7. `shop/api.eu` has
-    /// one.
+    /// one. `shop/closed` is a container that does not ask for discovery.
     fn state(replicas: u32) -> State {
         let (now, wall) = Default::default();
         let mut cluster = Simulation {
@@ -398,8 +408,13 @@ mod tests {
         let ports = vec![Port { target: 3000, ..Port::default() }];
         let web = Service { name: "Web".into(), task, ports, replicas: Some(replicas), ..Service::default() };
         let api = Service { name: "api.eu".into(), replicas: Some(1), ..web.clone() };
-        let revision =
-            Revision { services: compile(&[web, api], |_, _| Ok(())).unwrap(), ..Revision::default() };
+        let container = serde_json::json!({"type": "DOCKER", "docker": {"image": "a", "network": "BRIDGE"}});
+        let mut closed = Service { name: "closed".into(), ..api.clone() };
+        closed.task.as_mut().unwrap().container = serde_json::from_value(container).unwrap();
+        let revision = Revision {
+            services: compile(&[web, api, closed], |_, _| Ok(())).unwrap(),
+            ..Revision::default()
+        };
         cluster.apply(Command::ChangeStack(ChangeStack {
             stack: "shop".into(),
             framework: "f".into(),
@@ -443,6 +458,20 @@ mod tests {
             let reply = respond(Some(&state), &query(name, kind), true).unwrap();
             let reply = Packet::parse(&reply).unwrap();
             assert_eq!((reply.id(), reply.rcode(), reply.answers.len()), (7, code, answers), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_empty_answer_for_a_container_names_the_missing_setting() {
+        let state = state(0);
+        for (name, kind, has_advice) in [
+            ("closed.shop.mesarch", TYPE::A, true),
+            ("_3000._tcp.closed.shop.mesarch", TYPE::SRV, true),
+            ("_3000._tcp.web.shop.mesarch", TYPE::SRV, false),
+        ] {
+            let reply = respond(Some(&state), &query(name, kind), true).unwrap();
+            assert!(Packet::parse(&reply).unwrap().answers.is_empty(), "{name}");
+            assert_eq!(String::from_utf8_lossy(&reply).contains("x-mesarch.discovery"), has_advice, "{name}");
         }
     }
 

@@ -183,6 +183,14 @@ impl<'a> App<'a, '_> {
         for entry in first.into_iter().chain(further) {
             push(&mut self.service["ports"], entry);
         }
+
+        // Proxies and the program itself may rely on the dynamic host ports that Marathon assigns.
+        if self.is_on_bridge
+            && let Some(port) = self.ports.iter().find(|port| port.host == 0)
+        {
+            self.service["x-mesarch"]["discovery"] = true.into();
+            port.field.note("`x-mesarch.discovery` keeps the dynamic host ports; remove it unless DNS, Prometheus or $PORT0 need them");
+        }
     }
 
     fn router(&mut self, index: usize, hosts: &Field, paths: &Value) {

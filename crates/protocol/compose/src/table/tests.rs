@@ -100,6 +100,7 @@ const CASES: &str = "
     x-mesarch.check.port: 7 in ports: [1], x-mesarch: { check: { tcp: true, @ } } => port: 7
     x-mesarch.check.tcp: true in ports: [1], x-mesarch: { check: { @ } } => tcp: TcpCheckInfo
     x-mesarch.deadline: 7s => deadline_ms: 7000
+    x-mesarch.discovery: true => is_discoverable: true
     x-mesarch.ephemeral: true => is_ephemeral: true
     x-mesarch.fetch: ['http://h/a'] => value: http://h/a
     x-mesarch.overlap: allow in x-mesarch: { schedule: s, @ } => overlap: Allow

@@ -91,6 +91,7 @@ impl Draft<'_> {
     pub(super) fn network(&mut self, service: &mut Service) {
         self.set("ports", take(&mut service.ports).into_iter().map(port).collect::<Vec<_>>());
         self.set("expose", take(&mut service.exposed_ports).into_iter().map(port_range).collect::<Vec<_>>());
+        self.set("x-mesarch.discovery", take(&mut service.is_discoverable).then_some(true));
         let aliases = take(&mut service.aliases);
         let mut keys = Vec::new();
         for name in take(&mut service.networks) {

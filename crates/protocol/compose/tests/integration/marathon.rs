@@ -102,6 +102,7 @@ services:
     x-mesarch:
       check:
         http: /up
+      discovery: true
 volumes:
   data-db-pg:
     driver: local

@@ -113,6 +113,7 @@ services:
   http: { command: [serve, -v], ports: [8000], x-mesarch: { check: { http: /health } } }
   tcp: { command: serve, ports: [8000], x-mesarch: { check: { tcp: true } } }
   exposed.eu: { image: a, expose: [8000, 70-79, 10000-20000/udp] }
+  scraped: { image: a, ports: [9100], x-mesarch: { discovery: true } }
   routed: { image: a, expose: [8000], labels: [traefik.http.routers.routed.rule=x] }
   timings: { image: a, networks: [back], healthcheck: { interval: 2s } }
   worker: { command: work, healthcheck: { test: test -e ready }, deploy: { update_config: { order: start-first } }, restart: on-failure }

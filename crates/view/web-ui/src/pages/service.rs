@@ -45,7 +45,7 @@ fn port_link(port: u16, address: Option<IpAddr>, host: Option<&str>) -> Markup {
 pub(super) fn slot_ports(row: &StackRow, service: &str, slot: &StackSlot) -> Markup {
     let spec = row.stack.spec(service, slot.revision);
     few(slot.ports.iter().enumerate().map(|(position, number)| {
-        let port = spec.and_then(|spec| spec.template.ports.get(position));
+        let port = spec.and_then(|spec| spec.template.agent_ports().nth(position));
         let address = port.filter(|port| !port.is_udp).and_then(|port| port.address);
         match address.zip(u16::try_from(*number).ok()) {
             Some((address, number)) => port_link(number, Some(address), Some(slot.hostname.as_str())),

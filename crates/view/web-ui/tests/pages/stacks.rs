@@ -52,7 +52,7 @@ pub(crate) fn service(version: u32) -> ServiceSpec {
     let mut spec = ServiceSpec::default();
     spec.template.task = task.encode_to_vec().into();
     spec.template.resources = resources("cpus:1;mem:64").quantities();
-    spec.template.ports = vec![Port { target: None, host: Some(80), is_udp: false, address: None }];
+    spec.template.ports = vec![Port { host: Some(80), ..Port::default() }];
     spec.template.volumes = [("data".to_owned(), VolumeUse::Own)].into();
     spec.template.update_fingerprint();
     (spec.update.parallelism, spec.update.monitor, spec.update.deadline) =

@@ -88,6 +88,9 @@ pub struct ServiceSpec {
     /// Further host names of the service in its stack and its networks, in lower case.
     #[cbor(n(12), default, skip_if = "cbor::is_default")]
     pub aliases: BTreeSet<String>,
+    /// True if the definition asks for ports on the agent, for proxies and Prometheus.
+    #[cbor(n(13), default, skip_if = "cbor::is_default")]
+    pub is_discoverable: bool,
 }
 
 /// Everything that an instance runs. Each change replaces the instances, except that of the seed of a volume.
@@ -242,6 +245,11 @@ impl Template {
         with_source.chain(&self.scratch_paths).chain(&self.anonymous_paths)
     }
 
+    /// The ports for which an instance gets a port on its agent.
+    pub fn agent_ports(&self) -> impl Iterator<Item = &Port> {
+        self.ports.iter().filter(|port| !port.is_container_only)
+    }
+
     /// Returns true if the instances can write to this named volume or host path.
     pub fn writes(&self, source: &str) -> bool {
         self.mounts.values().any(|mount| mount.is_writable && mount.source == source)
@@ -311,8 +319,8 @@ impl Template {
     }
 }
 
-/// A port on the agent of an instance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+/// A port of an instance.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Port {
     /// The port in a container with its own network; `None` for the same as on the agent.
     #[n(0)]
@@ -326,6 +334,10 @@ pub struct Port {
     /// The address at which the port is published, which may be unspecified. `None` for an internal port.
     #[n(3)]
     pub address: Option<IpAddr>,
+    /// True if the instance gets no port on its agent for this target. Only the forwarder reaches it, at the
+    /// address of the container.
+    #[cbor(n(4), default, skip_if = "cbor::is_default")]
+    pub is_container_only: bool,
 }
 
 impl Port {

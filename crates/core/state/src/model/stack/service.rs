@@ -279,7 +279,7 @@ pub struct Instance {
     /// Agent of the task.
     #[n(3)]
     pub agent: AgentId,
-    /// The ports on the agent, in the order of the template.
+    /// The ports on the agent, one for each of the template's `agent_ports`.
     #[n(4)]
     pub ports: Vec<u16>,
     /// False while the agent is silent or unreachable.

@@ -66,12 +66,18 @@ fn host_names(state: &State, agents: Vec<&String>) -> String {
 
 fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
     let mut notes = Vec::new();
+    let is_unpublished = |target: &u16| !spec.published.values().any(|published| published == target);
+    let closed = spec.template.ports.iter().filter(|port| port.is_container_only && !port.is_udp);
+    for target in port_ranges(closed.filter_map(|port| port.target).filter(is_unpublished)) {
+        notes.push(format!(
+            "port {target} is not published: only services reach it, by name; `{target}:{target}` publishes it, and \
+             `x-mesarch.discovery: true` opens it for proxies and Prometheus"
+        ));
+    }
+
     let is_routed = traefik::has_objects(spec);
-    let internal = spec.template.ports.iter().filter(|port| port.address.is_none() && !is_routed);
-    let targets = internal.filter_map(|port| port.target);
-    for target in
-        port_ranges(targets.filter(|target| !spec.published.values().any(|published| published == target)))
-    {
+    let internal = spec.template.agent_ports().filter(|port| port.address.is_none() && !is_routed);
+    for target in port_ranges(internal.filter_map(|port| port.target).filter(is_unpublished)) {
         notes.push(format!(
             "port {target} is not published: it gets a free port at its agent's address in the cluster, for all private \
              networks unless the agent has --cluster-networks; `{target}:{target}` or `mode: host` publishes it"

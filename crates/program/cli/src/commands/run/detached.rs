@@ -58,6 +58,8 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
         task: Some(arguments.task.template(builder, placement.needs_own_network)),
         replicas: Some(arguments.tasks.into()),
         ports: arguments.task.port.iter().map(|port| port.of_stack()).collect(),
+        // `--port` asks for a port of the agent.
+        is_discoverable: !arguments.task.port.is_empty(),
         disable_check: true,
         constraints: arguments.constraint.iter().map(|constraint| constraint.0.clone()).collect(),
         update: Some(Update { deadline_ms: Some(deadline_ms), ..Update::default() }),
