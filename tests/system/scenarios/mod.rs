@@ -133,6 +133,12 @@ cases! {
 }
 
 cases! {
+    #[ignore = "system: needs root and Docker"]
+    real_networks:
+    containers_transfer_large_files_with_a_small_mtu_and_without_icmp,
+}
+
+cases! {
     #[ignore = "system: needs root, Docker and micromamba"]
     services:
     a_shop_with_its_database_loses_no_order_on_three_docker_engines,

@@ -1,0 +1,52 @@
+#!/usr/bin/env bash
+# Runs stacks under conditions that real networks have, and that the other scenarios lack.
+source "$(dirname "$0")/../../lab/lab.sh"
+
+# Starts a master, and an agent whose engine has these flags.
+start_with_engine() {
+  add_lan 1 1
+  start_engine 1 "$@"
+  bootstrap start_master
+  busybox_root image
+  head --bytes=1M /dev/urandom >image/www/large
+  await_engine 1
+  tar -c -C image . | import_image 1 box
+  with_join_token start_agent 1 --no-limits
+  await_agents 1
+}
+
+# Deploys a web server with these items of `ports`.
+deploy_web() {
+  cat >shop.yml <<END
+name: shop
+x-mesarch: { user: root }
+services:
+  web:
+    image: box
+    init: true
+    command: [httpd, -f, -h, /www]
+    ports: [${1:-}]
+    deploy: { update_config: { monitor: 0s } }
+END
+  mesarch stack deploy shop.yml --yes
+}
+
+in_web() { mesarch exec --no-stdin shop_web.1 "$@"; }
+
+case_containers_transfer_large_files_with_a_small_mtu_and_without_icmp() {
+  start_with_engine
+  deploy_web '{ target: 80, published: 8080, mode: host }'
+  spawn files hub busybox httpd -f -p 8000 -h image/www
+
+  : The MTU shrinks when the bridge exists. With segmentation offload, large packets would pass a virtual cable.
+  ip -n a1 link set eth0 mtu 1400
+  ip link set lan gso_max_segs 1
+  at a1 nft 'add table t; add chain t out { type filter hook output priority 0; }; add rule t out ip protocol icmp drop'
+  eventually in_web wget -qO /dev/null http://10.0.0.1:8000/index.html
+
+  in_web timeout 30 wget -qO /tmp/large http://10.0.0.1:8000/large
+  in_web cmp /tmp/large /www/large
+  http http://10.0.0.11:8080/large | cmp - image/www/large
+}
+
+run_case "$@"
