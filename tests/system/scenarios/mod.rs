@@ -136,6 +136,7 @@ cases! {
     #[ignore = "system: needs root and Docker"]
     real_networks:
     containers_transfer_large_files_with_a_small_mtu_and_without_icmp,
+    a_published_port_keeps_as_many_quiet_clients_as_the_open_files_allow,
 }
 
 cases! {

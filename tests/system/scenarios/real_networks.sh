@@ -49,4 +49,30 @@ case_containers_transfer_large_files_with_a_small_mtu_and_without_icmp() {
   http http://10.0.0.11:8080/large | cmp - image/www/large
 }
 
+case_a_published_port_keeps_as_many_quiet_clients_as_the_open_files_allow() {
+  : These files and 4 GB of memory suffice for 8,000 connections, of which one port gets three quarters.
+  ulimit -n 20000
+  add_lan 1 1
+  bootstrap start_master
+  with_join_token start_agent 1 --no-limits
+  await_agents 1
+
+  install --mode=644 "$repository/tests/system/scenarios/quiet_clients.py" .
+  cat >chat.yml <<END
+name: chat
+x-mesarch: { user: root }
+services:
+  server:
+    command: exec python3 $work/quiet_clients.py serve \$\$PORT0
+    ports: ["8080:80"]
+    deploy: { update_config: { monitor: 0s } }
+END
+  mesarch stack deploy chat.yml --yes
+  eventually prints '^1 stay' python3 quiet_clients.py connect 10.0.0.11 8080 1
+
+  : The connection of that probe may still count.
+  prints '^\(5999\|6000\) stay' python3 quiet_clients.py connect 10.0.0.11 8080 7000
+  eventually prints 'port 8080 its full share of 8000 connections.*LimitNOFILE' mesarch status
+}
+
 run_case "$@"

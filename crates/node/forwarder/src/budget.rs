@@ -10,6 +10,7 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, HashMap},
     net::{IpAddr, Ipv6Addr},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -26,11 +27,15 @@ const FULL_FOR: Duration = Duration::from_secs(60);
 pub(crate) struct Budget {
     limit: usize,
     counts: Mutex<Counts>,
+    /// See [`Budget::within`].
+    parent: Option<Arc<Budget>>,
 }
 
 #[derive(Default)]
 struct Counts {
     next: u64,
+    /// The number of permits of the budgets within this one.
+    of_children: usize,
     by_holder: HashMap<String, Share>,
     /// The number of connections of each source at all holders. A client must not get one share for each
     /// port.
@@ -121,7 +126,13 @@ impl Counts {
 
 impl Budget {
     pub(crate) fn new(limit: usize) -> Self {
-        Self { limit, counts: Mutex::default() }
+        Self { limit, counts: Mutex::default(), parent: None }
+    }
+
+    /// Creates a budget that is entitled to a part of the parent's limit. The parent uses that part while it
+    /// is free, and closes its own connections to give it back.
+    pub(crate) fn within(parent: Arc<Self>, limit: usize) -> Self {
+        Self { limit, counts: Mutex::default(), parent: Some(parent) }
     }
 
     /// Counts an established connection. It displaces only one of a source that then still has as many as its
@@ -143,10 +154,11 @@ impl Budget {
         let mut counts = self.counts.lock();
         let own = counts.by_source.held_by(source);
         let held = counts.by_holder.get(holder).map_or(0, |share| share.total);
-        if held >= HELD_PER_FREE * (self.limit - counts.by_source.total()) {
+        let limit = self.limit.saturating_sub(counts.of_children);
+        if held >= HELD_PER_FREE * limit.saturating_sub(counts.by_source.total()) {
             // A client with many addresses has no busy source. A holder therefore gets half of an equal share
             // in any case.
-            let is_starving = 2 * held.max(own) * counts.by_holder.len() < self.limit;
+            let is_starving = 2 * held.max(own) * counts.by_holder.len() < limit;
             let loser = counts.evict_from_larger(held, least(own));
             let loser = loser.or_else(|| is_starving.then(|| counts.evict_from_larger(held, 1))?);
             counts.full = Some((loser.as_deref().unwrap_or(holder).to_owned(), Instant::now()));
@@ -154,6 +166,10 @@ impl Budget {
                 counts.evict(|other, _, of_source| (other == holder && of_source >= least(own)).then_some(0))
             })?;
         }
+        if let Some(parent) = &self.parent {
+            parent.make_room_for_child();
+        }
+
         counts.by_source.add(source, 1);
         let number = counts.next;
         let (sender, evicted) = oneshot::channel();
@@ -162,6 +178,16 @@ impl Budget {
         share.total += 1;
         share.by_source.entry(source.to_owned()).or_default().insert(number, sender);
         Some(Permit { budget: self, holder: holder.to_owned(), source: source.to_owned(), number, evicted })
+    }
+
+    fn make_room_for_child(&self) {
+        let mut counts = self.counts.lock();
+        counts.of_children += 1;
+        if counts.by_source.total() + counts.of_children > self.limit
+            && let Some(loser) = counts.evict(|_, held, of_source| Some(held.max(of_source)))
+        {
+            counts.full = Some((loser, Instant::now()));
+        }
     }
 
     pub(crate) fn is_unused(&self) -> bool {
@@ -188,6 +214,9 @@ impl Permit<'_> {
 impl Drop for Permit<'_> {
     fn drop(&mut self) {
         self.budget.counts.lock().remove(&self.holder, &self.source, self.number);
+        if let Some(parent) = &self.budget.parent {
+            parent.counts.lock().of_children -= 1;
+        }
     }
 }
 
@@ -215,6 +244,23 @@ mod tests {
         drop(permits);
         assert!(budget.is_unused() && budget.counts.lock().by_holder.is_empty());
         assert_eq!(budget.counts.lock().by_source, Shares::default());
+    }
+
+    #[test]
+    fn a_parent_uses_the_part_of_its_child_only_while_that_is_free() {
+        fn take_all<'a>(budget: &'a Budget, holder: &str) -> Vec<Permit<'a>> {
+            std::iter::from_fn(|| budget.acquire(holder, "client").ok()).collect()
+        }
+        let parent = Arc::new(Budget::new(80));
+        let child = Budget::within(parent.clone(), 40);
+
+        let of_port = take_all(&parent, "port");
+        let of_team = take_all(&child, "team");
+        assert_eq!(are_open(of_port), [vec![false; 10], vec![true; 50]].concat());
+        assert_eq!(take_all(&parent, "port").len(), 38);
+
+        assert_eq!(are_open(of_team), [true; 30]);
+        assert_eq!(take_all(&parent, "port").len(), 60);
     }
 
     #[test]

@@ -21,8 +21,8 @@
 //! - A connection goes only to an instance in the table, and only if [`mesarch_routes`] allows it. Both
 //!   forwarders check that.
 //! - An address never changes its meaning while its container runs.
-//! - Connections whose sender is still unknown have a budget of their own, and so have those to published
-//!   ports.
+//! - Connections whose sender is still unknown have a budget of their own. Those to published ports and those
+//!   between services can each get half of the capacity, whatever the others do.
 //! - A stream ends in order only if its sender has ended it. Every failure becomes a reset.
 //! - The published ports close for outdated routes only while the agent has no leader, and another agent has
 //!   one.

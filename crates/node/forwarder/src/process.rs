@@ -42,7 +42,7 @@ use crate::{
     peers,
     redirect::Redirect,
     revocation::REVOKED_ROUTE_GRACE,
-    shared::{Config, Shared},
+    shared::{Capacity, Config, Shared},
 };
 
 /// Interval between two statuses for the agent, and between two checks of the work directory.
@@ -231,8 +231,13 @@ fn status(shared: &Shared) -> Status {
     }
 
     let full =
-        [&shared.published_budget, &shared.internal_budget].into_iter().filter_map(Budget::full_holder);
-    faults.general.extend(full.map(|holder| format!("has reached its limit of connections for {holder}")));
+        [&*shared.published_budget, &shared.internal_budget].into_iter().filter_map(Budget::full_holder);
+    let Capacity { connections, remedy } = shared.capacity;
+    for holder in full {
+        faults
+            .general
+            .push(format!("has given {holder} its full share of {connections} connections; {remedy}"));
+    }
     Status { faults: Some(faults), failures: shared.take_failures() }
 }
 

@@ -22,8 +22,8 @@ use crate::{
     redirect::VirtualIpBlock, refusals::Refusals, staleness::Staleness,
 };
 
-/// Maximum number of connections to published ports, and of all others.
-const CONNECTIONS_MAX: u64 = 5000;
+/// The memory of a connection that carries data in both directions, with TLS.
+const CONNECTION_BYTES_MAX: u64 = 200 << 10;
 /// The budget for connections whose sender is unknown. Strangers alone get three quarters: 510.
 const UNIDENTIFIED_MAX: u64 = 680;
 /// Maximum number of DNS queries that wait for an answer.
@@ -90,6 +90,30 @@ pub(crate) enum VirtualIps {
     Ready(VirtualIpBlock),
 }
 
+/// The number of connections for which the machine has room.
+#[derive(Clone, Copy)]
+pub(crate) struct Capacity {
+    pub(crate) connections: usize,
+    /// The way to get more.
+    pub(crate) remedy: &'static str,
+}
+
+impl Capacity {
+    fn new(open_files: u64, memory_bytes: u64) -> Self {
+        // Each connection needs two files. A fifth stays for everything else.
+        let by_files = open_files / 5 * 2;
+        // Half of the memory stays free even if all connections are busy at once.
+        let by_memory = memory_bytes / 2 / CONNECTION_BYTES_MAX;
+
+        let remedy = if by_files < by_memory {
+            "raise the agent's hard limit of open files (LimitNOFILE), and reboot"
+        } else {
+            "add memory or agents"
+        };
+        Self { connections: by_files.min(by_memory) as usize, remedy }
+    }
+}
+
 pub(crate) struct Shared {
     pub(crate) config: watch::Sender<Option<Arc<Config>>>,
     /// `None` until the agent has sent one.
@@ -107,7 +131,8 @@ pub(crate) struct Shared {
     pub(crate) handshakes: Handshakes,
     /// Number of connected agents.
     pub(crate) agent_connections: AtomicUsize,
-    pub(crate) published_budget: Budget,
+    pub(crate) capacity: Capacity,
+    pub(crate) published_budget: Arc<Budget>,
     pub(crate) internal_budget: Budget,
     pub(crate) unidentified: Budget,
     pub(crate) queries: Budget,
@@ -124,9 +149,12 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new() -> Self {
-        // Each connection needs two files. A fifth stays for everything else.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let budget = || Budget::new(CONNECTIONS_MAX.min(files / 5) as usize);
+        let machine = rustix::system::sysinfo();
+        let capacity = Capacity::new(files, u64::from(machine.mem_unit).saturating_mul(machine.totalram));
+        let published_budget = Arc::new(Budget::new(capacity.connections));
+        let internal_budget = Budget::within(published_budget.clone(), capacity.connections / 2);
+
         Self {
             config: Default::default(),
             table: Default::default(),
@@ -138,8 +166,9 @@ impl Shared {
             handshakes: Default::default(),
             dns_fault: Default::default(),
             agent_connections: Default::default(),
-            published_budget: budget(),
-            internal_budget: budget(),
+            capacity,
+            published_budget,
+            internal_budget,
             unidentified: Budget::new(UNIDENTIFIED_MAX.min(files / 16) as usize),
             queries: Budget::new(QUERIES_MAX.min(files / 32) as usize),
             peers: Default::default(),
@@ -193,6 +222,25 @@ impl Shared {
         match state {
             VirtualIps::Ready(block) => Some(block),
             VirtualIps::NotTried | VirtualIps::Failed => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_scarcer_of_files_and_memory_limits_the_connections() {
+        for (open_files, gigabytes, connections, remedy) in [
+            (20_000, 16, 8000, "LimitNOFILE"),
+            (262_144, 64, 104_856, "LimitNOFILE"),
+            (262_144, 16, 41_943, "memory"),
+            (u64::MAX, 1, 2621, "memory"),
+        ] {
+            let capacity = Capacity::new(open_files, gigabytes << 30);
+            assert_eq!(capacity.connections, connections);
+            assert!(capacity.remedy.contains(remedy), "{}", capacity.remedy);
         }
     }
 }
