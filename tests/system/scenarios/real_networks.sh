@@ -75,4 +75,25 @@ END
   eventually prints 'port 8080 its full share of 8000 connections.*LimitNOFILE' mesarch status
 }
 
+case_a_network_that_overlaps_the_addresses_of_names_is_reported() {
+  start_with_engine --bip=172.17.0.1/16 --default-address-pool=base=198.18.0.0/15,size=16
+  deploy_web
+  eventually prints 'node1.* overlaps the network 198.18.0.0/16 .*--name-network' mesarch status
+
+  : The next forwarder uses another range.
+  mesarch stack rm shop --yes
+  eventually prints_nothing forwarder_of 1
+  kill_server a1
+  start_agent 1 --no-limits --name-network=100.99.0.0/22
+  deploy_web
+  eventually prints 'a page' in_web timeout 10 wget -qO- http://web/
+  eventually prints 'No problems' mesarch status
+
+  : The machine has a network in that range for a while.
+  ip -n a1 route add 100.64.0.0/10 via 10.0.0.1
+  eventually prints 'overlaps the network 100.64.0.0/10 ' mesarch status
+  ip -n a1 route delete 100.64.0.0/10
+  eventually prints 'No problems' mesarch status
+}
+
 run_case "$@"

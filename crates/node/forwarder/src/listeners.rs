@@ -23,7 +23,8 @@ use crate::{
     connections, dns,
     handover::InheritedSockets,
     handshakes::{self, Queue},
-    redirect::{Ports, Redirect, VirtualIpBlock},
+    machine::{Network, routes},
+    redirect::{Ports, Redirect, VirtualIpBlock, overlap_fault},
     shared::{Config, Shared, VirtualIps},
 };
 
@@ -240,6 +241,7 @@ async fn keep_names(
                 tokio::select! {
                     () = watch_rule(shared, &redirect) => {}
                     () = check_queue => {}
+                    never = watch_networks(shared, range, block) => match never {},
                 }
             }
             // A container that starts without names never gets them, so a single failure does not count.
@@ -299,6 +301,15 @@ fn report_dns_fault(shared: &Shared, reason: String) {
             *state = VirtualIps::Failed;
         }
     });
+}
+
+/// Reports an overlap with the addresses of names. Docker and VPNs add networks at any time.
+async fn watch_networks(shared: &Shared, range: Network, block: VirtualIpBlock) -> Infallible {
+    loop {
+        let fault = overlap_fault(range, block, &routes().await);
+        *shared.overlap_fault.lock() = fault;
+        sleep(RULE_INTERVAL).await;
+    }
 }
 
 /// Compares the connections that match the rule with those that arrive. Returns when the rule is gone.

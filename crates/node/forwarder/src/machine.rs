@@ -2,7 +2,7 @@
 //! uses them too.
 
 use std::{
-    io,
+    fmt, io,
     net::{IpAddr, Ipv4Addr, UdpSocket},
     path::{Path, PathBuf},
     process::Stdio,
@@ -121,6 +121,12 @@ pub struct Network {
     pub address: Ipv4Addr,
     /// A more specific route has a larger mask.
     pub mask: u32,
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.address, self.mask.count_ones())
+    }
 }
 
 impl Network {
