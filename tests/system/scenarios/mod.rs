@@ -138,6 +138,7 @@ cases! {
     containers_transfer_large_files_with_a_small_mtu_and_without_icmp,
     a_published_port_keeps_as_many_quiet_clients_as_the_open_files_allow,
     a_network_that_overlaps_the_addresses_of_names_is_reported,
+    a_plan_warns_of_udp_between_services,
 }
 
 cases! {

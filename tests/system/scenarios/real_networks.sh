@@ -96,4 +96,18 @@ case_a_network_that_overlaps_the_addresses_of_names_is_reported() {
   eventually prints 'No problems' mesarch status
 }
 
+case_a_plan_warns_of_udp_between_services() {
+  add_lan 1 0
+  bootstrap start_master
+  cat >metrics.yml <<END
+name: metrics
+x-mesarch: { user: root }
+services:
+  statsd: { image: box, ports: [8125/udp] }
+  syslog: { image: box, expose: [514/udp] }
+END
+  prints '^warning: statsd: .* UDP port 8125 .*only TCP' mesarch stack plan metrics.yml
+  prints '^warning: syslog: .* UDP port 514 .*only TCP' mesarch stack plan metrics.yml
+}
+
 run_case "$@"

@@ -9,10 +9,15 @@ use mesarch_state::{
     State,
     command::{ServiceAction, StepStack},
     model::stack::{
-        Instance, Location, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
+        Instance, Location, PortRange, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
     },
 };
-use mesarch_types::{AgentCondition, data::VolumeKind, text::first_few, user_namespace::UserNamespace};
+use mesarch_types::{
+    AgentCondition,
+    data::VolumeKind,
+    text::{first_few, port_ranges},
+    user_namespace::UserNamespace,
+};
 
 use crate::{
     data,
@@ -113,7 +118,7 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         consents: Vec::new(),
         inputs: Vec::new(),
         kept_images: kept_images(&changed),
-        warnings: limits_from_quota(&start.state, &changed),
+        warnings: [limits_from_quota(&start.state, &changed), udp_warnings(&changed)].concat(),
     }
 }
 
@@ -131,6 +136,37 @@ fn limits_from_quota(state: &State, stack: &Stack) -> Vec<String> {
         }
     }
     by_limit.into_iter().map(|(limit, names)| format!("{}: {limit}", names.join(", "))).collect()
+}
+
+/// Warns of UDP ports that are meant for other services. Their senders would get no error.
+fn udp_warnings(stack: &Stack) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for name in stack.services.keys() {
+        let ports = stack.target_spec(name).map(unpublished_udp_ports).unwrap_or_default();
+        let Some(example) = ports.first() else { continue };
+        warnings.push(format!(
+            "{name}: other services do not reach the UDP port {} by name, because only TCP is forwarded; use \
+             TCP, or publish it with `{example}:{example}/udp` and send to the address of its agent",
+            first_few(&ports)
+        ));
+    }
+    warnings
+}
+
+/// Lists ports and ranges from both `ports` and `expose`.
+fn unpublished_udp_ports(spec: &ServiceSpec) -> BTreeSet<String> {
+    let udp = spec.template.ports.iter().filter(|port| port.is_udp);
+    let published: BTreeSet<u16> =
+        udp.clone().filter(|port| port.address.is_some()).filter_map(|port| port.target).collect();
+    let targets = udp.filter_map(|port| port.target).filter(|target| !published.contains(target));
+    let mut ports: BTreeSet<String> = port_ranges(targets).into_iter().collect();
+
+    for &PortRange { first, last, is_udp } in &spec.template.exposed_ports {
+        if is_udp && (first..=last).any(|port| !published.contains(&port)) {
+            ports.insert(if first == last { first.to_string() } else { format!("{first}-{last}") });
+        }
+    }
+    ports
 }
 
 fn kept_images(stack: &Stack) -> Vec<String> {

@@ -100,6 +100,30 @@ impl Router {
 }
 
 #[test]
+fn a_plan_warns_of_udp_ports_that_are_not_published() {
+    let tcp = pb::Port { target: 53, ..Default::default() };
+    let udp = pb::Port { is_udp: true, ..tcp.clone() };
+    let on_agent = |port: &pb::Port| pb::Port { host: 53, address: "0.0.0.0".to_owned(), ..port.clone() };
+    let exposed = |last, is_udp| vec![pb::PortRange { first: 53, last, is_udp }];
+
+    for (ports, exposed_ports, expected) in [
+        (vec![tcp.clone()], exposed(53, false), None),
+        (vec![udp.clone()], vec![], Some("UDP port 53 by")),
+        (vec![udp.clone(), on_agent(&tcp)], exposed(53, true), Some("UDP port 53 by")),
+        (vec![], exposed(60, true), Some("`53-60:53-60/udp`")),
+        (vec![on_agent(&udp)], exposed(53, true), None),
+    ] {
+        let mut cluster = Cluster::with(&[container("dns", 1)]);
+        let before = cluster.stack().clone();
+        cluster.deploy(&[pb::Service { ports, exposed_ports, ..container("dns", 1) }]);
+
+        let text = plan(Some(&before), cluster.simulation.clone(), SHOP).warnings.concat();
+        assert_eq!(text.is_empty(), expected.is_none(), "{text}");
+        assert!(text.contains(expected.unwrap_or_default()), "{text}");
+    }
+}
+
+#[test]
 fn an_agent_gets_only_the_routes_that_it_needs() {
     for (services, expected) in [
         (vec![web("run")], ["", "", ""]),
