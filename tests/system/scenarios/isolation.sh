@@ -89,8 +89,6 @@ add_networks() {
 # As with systemd-resolved, the nameserver of node1 is a stub on its loopback. Only the stub knows the first name.
 start_nameservers() {
   printf 'nameserver 127.0.0.53\nsearch corp.example\n' | replace_etc resolv.conf
-  mkdir -p /run/systemd/resolve
-  echo nameserver 10.0.0.1 >/run/systemd/resolve/resolv.conf
   spawn stub a1 python3 "$repository/tests/system/scenarios/nameserver.py" 127.0.0.53 wiki.corp.example
   spawn nameserver hub python3 "$repository/tests/system/scenarios/nameserver.py" 10.0.0.1 public.example
 }
@@ -334,12 +332,11 @@ check_failed_start() {
 }
 
 check_lost_forwarder() {
-  : Outside names resolve without a forwarder, and addresses outlast it.
+  : Addresses outlast the forwarder.
   forwarder=$(forwarder_of 1)
   kill -STOP "$forwarder"
   nsenter --target "$(inspect reader '{{.State.Pid}}')" --net "${attack[@]}" burst "$address" 8000
   check 'the queue holds a burst of SYNs' test "$(at a1 cat /proc/net/netfilter/nfnetlink_queue | awk '{ print $7 }')" = 0
-  check 'outside names resolve without a forwarder' prints 'a page' get names_reader public.example 20
   kill -KILL "$forwarder" || true
   check 'an address outlasts the forwarder' reaches names_reader "$address:8000"
 }

@@ -125,6 +125,12 @@ cases! {
 
 cases! {
     #[ignore = "system: needs root and Docker"]
+    impostors:
+    the_name_of_a_service_never_resolves_outside,
+}
+
+cases! {
+    #[ignore = "system: needs root and Docker"]
     isolation:
     strangers_and_other_teams_reach_only_published_ports,
     a_team_steals_no_connection_by_simultaneous_open_or_syn_cookies,

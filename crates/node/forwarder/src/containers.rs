@@ -2,7 +2,9 @@
 
 use std::{
     collections::HashMap,
+    fs::File,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    io,
     net::{IpAddr, Ipv4Addr},
     os::fd::OwnedFd,
     sync::Arc,
@@ -32,16 +34,19 @@ pub(crate) struct Registration {
     /// The meanings of the addresses that the container has got, by position. Its executor keeps a copy.
     pub(crate) destinations: watch::Sender<Vec<Destination>>,
     pub(crate) is_caller: bool,
-    pub(crate) has_own_nameservers: bool,
+    /// The nameservers for outside names. Empty for those of the machine.
+    pub(crate) nameservers: Vec<IpAddr>,
+    pub(crate) search_domains: Vec<String>,
     /// The network of its bridge.
     network: Option<Network>,
     first_process: Option<OwnedFd>,
+    pid: Option<i32>,
 }
 
 impl Registration {
     /// Returns `None` if the container has ended or has no address.
     pub(crate) fn new(container: Container, routes: &[Network]) -> Option<Self> {
-        let Container { framework, instance, ip, pid, destinations, is_caller, has_own_nameservers } =
+        let Container { framework, instance, ip, pid, destinations, is_caller, nameservers, search_domains } =
             container;
         let first_process = match pid.and_then(Pid::from_raw).map(|pid| pidfd_open(pid, PidfdFlags::empty()))
         {
@@ -58,9 +63,11 @@ impl Registration {
             ip,
             destinations,
             is_caller,
-            has_own_nameservers,
+            nameservers: nameservers.iter().filter_map(|address| address.parse().ok()).collect(),
+            search_domains,
             network,
             first_process,
+            pid,
         })
     }
 
@@ -93,6 +100,16 @@ impl Registration {
                 Some(Ipv4Addr::from_bits(IPV6_CLIENTS | (hash as u32 >> 5)))
             }
         }
+    }
+
+    /// Opens the network namespace of the container.
+    pub(crate) fn network_namespace(&self) -> io::Result<File> {
+        let pid =
+            self.pid.ok_or_else(|| io::Error::other("the agent does not see the container's process"))?;
+        let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
+
+        // After the end of the container, another process may have its pid.
+        if self.is_running() { Ok(namespace) } else { Err(io::Error::other("the container has ended")) }
     }
 
     /// Returns false if another container may have the address. An executor can be slow to notice that.

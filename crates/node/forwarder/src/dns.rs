@@ -1,19 +1,17 @@
-//! The resolver of the containers. It answers for the names of a container's stack, and relays other queries
-//! to the nameservers of the machine, which may be on its loopback.
+//! The resolver of the containers. It answers for the names of a container's stack, and relays other queries.
 //!
-//! Docker's resolver at 127.0.0.11 asks this one first, and goes to its next nameserver after REFUSED,
-//! SERVFAIL or no answer. So a container with nameservers of its own gets REFUSED: the forwarder never sends
-//! to an address that a file has chosen.
+//! It is the only nameserver of a container. While the forwarder restarts, a second one would answer for the
+//! names of services too, with the addresses of strangers. For the same reason, the forwarder applies the
+//! container's search domains (`dns_search.rs`).
 
 use std::{
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr},
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use futures::{StreamExt, stream::FuturesUnordered};
-use mesarch_routes::Lookup;
+use mesarch_routes::{Lookup, Table};
 use simple_dns::{
     CLASS, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE,
     rdata::{OPT, RData},
@@ -25,36 +23,38 @@ use tokio::{
 };
 
 use crate::{
-    connections::container_at,
-    containers::Registration,
-    listeners::ACCEPT_PAUSE,
-    machine::{RESOLV_CONF, nameservers},
-    redirect::VirtualIpBlock,
-    shared::Shared,
+    connections::container_at, containers::Registration, dns_relay::Upstream, dns_search,
+    listeners::ACCEPT_PAUSE, redirect::VirtualIpBlock, shared::Shared,
 };
 
 /// Maximum time for a query over UDP, and for a connection.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// Maximum time for one nameserver of the machine.
-const RELAY_WITHIN: Duration = Duration::from_secs(3);
-/// Time without a reply after which the next nameserver is asked too. Docker waits 4 s for the forwarder, and
-/// the third nameserver must get its turn before that.
-const NEXT_NAMESERVER_AFTER: Duration = Duration::from_secs(1);
 /// Sizes of a reply over UDP: without EDNS, and the most with it.
 const UDP_BYTES_MIN: u16 = 512;
-const UDP_BYTES_MAX: u16 = 4096;
+pub(crate) const UDP_BYTES_MAX: u16 = 4096;
 /// Maximum size of a query. Longer ones are cut.
 const QUERY_BYTES_MAX: usize = 1500;
 /// Size of an A record whose name points to the question.
 const RECORD_BYTES: usize = 16;
-const TTL_SECONDS: u32 = 5;
+pub(crate) const TTL_SECONDS: u32 = 5;
 /// The holder of all queries in their budget.
 const HOLDER: &str = "containers";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Transport {
+pub(crate) enum Transport {
     Udp,
     Tcp,
+}
+
+impl Transport {
+    /// Maximum size of the reply to a query.
+    pub(crate) fn reply_bytes_max(self, query: &Packet<'_>) -> usize {
+        let announced = query.opt().map_or(0, |opt| opt.udp_packet_size);
+        match self {
+            Self::Udp => announced.clamp(UDP_BYTES_MIN, UDP_BYTES_MAX).into(),
+            Self::Tcp => u16::MAX.into(),
+        }
+    }
 }
 
 /// Serves the queries on a socket. Never returns.
@@ -102,13 +102,13 @@ async fn within_budget(shared: &Shared, source: IpAddr, work: impl Future) {
     }
 }
 
-async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut message = vec![0; usize::from(stream.read_u16().await?)];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
 
-async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
 }
@@ -120,26 +120,44 @@ async fn answer(shared: &Shared, source: IpAddr, query: &[u8], transport: Transp
     let container = container_at(shared, source).await?;
     // The first queries can arrive while the rules are being installed.
     let block = shared.wait_for_virtual_ips().await?;
-    if let Some(reply) = own_reply(query, transport, |name| addresses(shared, &container, block, name)) {
+    let table = shared.table();
+    let answer_for_stack =
+        |query: &[u8]| own_reply(query, transport, |name| addresses(shared, &table, &container, block, name));
+    if let Some(reply) = answer_for_stack(query) {
         return Some(reply);
     }
-    if container.has_own_nameservers {
-        return Some(failure(query, RCODE::Refused));
+
+    // Without the routes of the container, any short name may be that of a service.
+    let has_routes = table.service_of(&container.framework, &container.instance).is_some();
+    if !has_routes && dns_search::has_short_name(query) {
+        return Some(failure(query, RCODE::ServerFailure));
     }
 
-    let servers = nameservers(RESOLV_CONF).await.into_iter().map(|ip| SocketAddr::new(ip, 53)).collect();
-    let reply = relay_to_any(servers, query, transport).await;
+    let upstream = match Upstream::of(&container, block).await {
+        Ok(upstream) => upstream,
+        Err(error) => {
+            shared.record_failure(format!("{} to its nameservers: {error}", container.instance.task));
+            return Some(failure(query, RCODE::ServerFailure));
+        }
+    };
+    let upstream = &upstream;
+    let ask = |query: Vec<u8>| {
+        // With a search domain, the name may be an alias of a service.
+        let own = answer_for_stack(&query);
+        async move { if own.is_some() { own } else { upstream.ask(&query, transport).await } }
+    };
+    let reply = dns_search::resolve(query, transport, &container.search_domains, ask).await;
     Some(reply.unwrap_or_else(|| failure(query, RCODE::ServerFailure)))
 }
 
 /// Returns `None` for a name that the container's stack does not have.
 fn addresses(
     shared: &Shared,
+    table: &Table,
     container: &Registration,
     block: VirtualIpBlock,
     name: &str,
 ) -> Option<Vec<Ipv4Addr>> {
-    let table = shared.table();
     table.service_of(&container.framework, &container.instance)?;
     let destinations = match table.lookup(&container.instance.service, name)? {
         Lookup::Caller => return Some(vec![container.ip]),
@@ -177,9 +195,7 @@ fn own_reply(
     reply.questions.push(question.clone());
     *reply.opt_mut() =
         query.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: UDP_BYTES_MAX, version: 0 });
-    let udp_bytes = query.opt().map_or(0, |opt| opt.udp_packet_size).clamp(UDP_BYTES_MIN, UDP_BYTES_MAX);
-    let bytes_max = if transport == Transport::Udp { udp_bytes } else { u16::MAX };
-    let records_max = usize::from(bytes_max).saturating_sub(bytes.len()) / RECORD_BYTES;
+    let records_max = transport.reply_bytes_max(&query).saturating_sub(bytes.len()) / RECORD_BYTES;
     if addresses.len() > records_max {
         reply.set_flags(PacketFlag::TRUNCATION);
     }
@@ -191,49 +207,13 @@ fn own_reply(
 }
 
 /// Turns a query with a whole header into its reply. The parser may not know its type.
-fn failure(query: &[u8], code: RCODE) -> Vec<u8> {
+pub(crate) fn failure(query: &[u8], code: RCODE) -> Vec<u8> {
     const IS_RESPONSE: u8 = 0x80;
     const HAS_RECURSION: u8 = 0x80;
     let mut reply = query.to_vec();
     reply[2] |= IS_RESPONSE;
     reply[3] = HAS_RECURSION | code as u8;
     reply
-}
-
-/// Asks the nameservers in their order, and returns the first reply.
-async fn relay_to_any(nameservers: Vec<SocketAddr>, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
-    let mut unasked = nameservers.into_iter();
-    let mut attempts = FuturesUnordered::new();
-    loop {
-        if let Some(nameserver) = unasked.next() {
-            attempts.push(timeout(RELAY_WITHIN, relay(nameserver, query, transport)));
-        }
-
-        let Ok(ended) = timeout(NEXT_NAMESERVER_AFTER, attempts.next()).await else { continue };
-        match ended {
-            Some(Ok(Ok(reply))) => return Some(reply),
-            Some(_) => {}
-            None => return None,
-        }
-    }
-}
-
-async fn relay(nameserver: SocketAddr, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
-    if transport == Transport::Tcp {
-        let mut stream = TcpStream::connect(nameserver).await?;
-        write_message(&mut stream, query).await?;
-        return read_message(&mut stream).await;
-    }
-    // Each query gets a random port, as a defense against forged replies.
-    let any: IpAddr =
-        if nameserver.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let socket = UdpSocket::bind((any, 0)).await?;
-    socket.connect(nameserver).await?;
-    socket.send(query).await?;
-    let mut reply = vec![0; UDP_BYTES_MAX.into()];
-    let length = socket.recv(&mut reply).await?;
-    reply.truncate(length);
-    Ok(reply)
 }
 
 #[cfg(test)]
@@ -269,24 +249,10 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_repeats_the_question() {
-        let bytes = failure(&query("example.org", TYPE::A), RCODE::Refused);
+    fn a_failure_repeats_the_question() {
+        let bytes = failure(&query("example.org", TYPE::A), RCODE::ServerFailure);
         let reply = Packet::parse(&bytes).unwrap();
         assert!(reply.has_flags(PacketFlag::RESPONSE));
-        assert_eq!((reply.id(), reply.rcode(), reply.questions.len()), (7, RCODE::Refused, 1));
-    }
-
-    #[tokio::test]
-    async fn the_third_nameserver_is_asked_before_two_silent_ones_have_timed_out() {
-        let silent = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let working = UdpSocket::bind("127.0.0.1:0").await.unwrap();
-        let servers = [&silent, &silent, &working].map(|socket| socket.local_addr().unwrap());
-        let _server = tokio::spawn(async move {
-            let (_, client) = working.recv_from(&mut [0; 16]).await.unwrap();
-            working.send_to(b"reply", client).await.unwrap();
-        });
-
-        let relayed = relay_to_any(servers.to_vec(), b"query", Transport::Udp);
-        assert_eq!(timeout(Duration::from_secs(5), relayed).await.unwrap().unwrap(), b"reply");
+        assert_eq!((reply.id(), reply.rcode(), reply.questions.len()), (7, RCODE::ServerFailure, 1));
     }
 }

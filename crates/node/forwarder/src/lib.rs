@@ -20,6 +20,7 @@
 //!
 //! - A connection goes only to an instance in the table, and only if [`mesarch_routes`] allows it. Both
 //!   forwarders check that.
+//! - No query for the name of a service leaves the machine, with or without a search domain.
 //! - An address never changes its meaning while its container runs.
 //! - Connections whose sender is still unknown have a budget of their own. Those to published ports and those
 //!   between services can each get half of the capacity, whatever the others do.
@@ -34,6 +35,8 @@ mod containers;
 pub mod control;
 mod copy;
 mod dns;
+mod dns_relay;
+mod dns_search;
 mod handover;
 mod handshakes;
 mod listeners;

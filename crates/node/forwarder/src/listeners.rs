@@ -202,13 +202,27 @@ fn has_local_caller(table: &Option<Table>) -> bool {
     })
 }
 
+/// Waits until there is a table, and a container needs the resolver. A running container has no other
+/// nameserver, even if its service no longer uses service DNS.
+async fn wait_for_caller(shared: &Shared) {
+    let mut tables = shared.table.subscribe();
+    let mut containers = shared.containers.subscribe();
+    drop(tables.wait_for(Option::is_some).await);
+
+    let planned = async { drop(tables.wait_for(has_local_caller).await) };
+    let running = async { drop(containers.wait_for(|containers| containers.has_service_dns_user()).await) };
+    tokio::select! {
+        () = planned => {}
+        () = running => {}
+    }
+}
+
 /// Serves the names from the first container that needs them on.
 async fn keep_names(
     shared: &Arc<Shared>,
     mut inherited: Option<(net::TcpListener, net::UdpSocket)>,
 ) -> Infallible {
-    let mut tables = shared.table.subscribe();
-    drop(tables.wait_for(has_local_caller).await);
+    wait_for_caller(shared).await;
     // The agent sends its settings before the table.
     let config = shared.config().and_then(|config| Some((config.settings.owner, config.name_network?)));
     let Some((owner, range)) = config else {

@@ -16,9 +16,9 @@ const FOLDERS: [&str; 4] = ["/usr/sbin", "/sbin", "/usr/bin", "/usr/local/sbin"]
 const RUN_WITHIN: Duration = Duration::from_secs(10);
 
 /// The file with the nameservers of the machine.
-pub const RESOLV_CONF: &str = "/etc/resolv.conf";
+const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The C library ignores further nameservers.
-const NAMESERVERS_MAX: usize = 3;
+pub(crate) const NAMESERVERS_MAX: usize = 3;
 
 /// A program that needs root.
 #[derive(Clone, Copy, Debug)]
@@ -147,14 +147,25 @@ impl Network {
     }
 }
 
-/// The nameservers in a file of the form of [`RESOLV_CONF`].
-pub async fn nameservers(file: &str) -> Vec<IpAddr> {
-    parse_nameservers(&tokio::fs::read_to_string(file).await.unwrap_or_default())
+/// The nameservers of the machine.
+pub(crate) async fn nameservers() -> Vec<IpAddr> {
+    parse_nameservers(&tokio::fs::read_to_string(RESOLV_CONF).await.unwrap_or_default())
 }
 
 fn parse_nameservers(text: &str) -> Vec<IpAddr> {
     let address = |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok();
     text.lines().filter_map(address).take(NAMESERVERS_MAX).collect()
+}
+
+/// The search domains of the machine.
+pub async fn search_domains() -> Vec<String> {
+    parse_search_domains(&tokio::fs::read_to_string(RESOLV_CONF).await.unwrap_or_default())
+}
+
+fn parse_search_domains(text: &str) -> Vec<String> {
+    // As in the C library, only the last of these lines counts.
+    let line = text.lines().rfind(|line| line.starts_with("search") || line.starts_with("domain"));
+    line.unwrap_or_default().split_whitespace().skip(1).map(str::to_owned).collect()
 }
 
 /// The destinations in the main routing table.
@@ -180,6 +191,11 @@ mod tests {
     fn comments_and_other_settings_are_no_nameservers() {
         let text = "#nameserver 10.0.0.1\nsearch 10.0.0.2\nnameserver\t127.0.0.53 # stub\nnameserver ::1\n";
         assert_eq!(parse_nameservers(text), ["127.0.0.53", "::1"].map(|ip| ip.parse::<IpAddr>().unwrap()));
+    }
+
+    #[test]
+    fn the_last_list_of_search_domains_counts() {
+        assert_eq!(parse_search_domains("domain a\nsearch b\tc\n#search d\n"), ["b", "c"]);
     }
 
     #[test]

@@ -53,6 +53,10 @@ impl VirtualIpBlock {
         self.network().to_string()
     }
 
+    pub(crate) fn contains(self, address: Ipv4Addr) -> bool {
+        address.to_bits() >> HOST_BITS == self.0
+    }
+
     /// The address at which containers send their DNS queries.
     pub(crate) fn resolver(self) -> Ipv4Addr {
         self.at(RESOLVER)

@@ -143,10 +143,10 @@ impl Runtime for DockerRuntime {
         let files = container.blocking(move |container| confinement.write_files(container));
         let run = &container.run;
         let service_container = service_dns::ServiceContainer::of(&container).await;
-        let nameservers = async {
+        let resolver = async {
             match &service_container {
-                Some(service_container) => service_container.nameservers().await,
-                None => Ok(Vec::new()),
+                Some(service_container) => service_container.resolver().await,
+                None => Ok(None),
             }
         };
 
@@ -158,7 +158,7 @@ impl Runtime for DockerRuntime {
 
         let options = ContainerOptions {
             missing_files,
-            nameservers: unless_killed(&mut signals, nameservers).await?,
+            resolver: unless_killed(&mut signals, resolver).await?,
             name: name(run),
             confinement,
             sandbox: container.directory(),
@@ -239,8 +239,8 @@ struct ContainerOptions {
     files: Vec<SecretFile>,
     /// Host paths whose mounts are left out.
     missing_files: Vec<&'static str>,
-    /// Unless this is empty, it replaces the nameservers of the task and of the daemon.
-    nameservers: Vec<String>,
+    /// `None` without service DNS.
+    resolver: Option<service_dns::Resolver>,
     /// Control group of the run. It contains the one of the container, so that the run gets its part of the
     /// CPU time.
     group: Option<Cgroup>,

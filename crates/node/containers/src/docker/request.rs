@@ -91,8 +91,8 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     }
 
     options.confinement.apply(&mut request);
-    if !options.nameservers.is_empty() {
-        request.host_config.get_or_insert_default().dns = Some(options.nameservers.clone());
+    if let Some(resolver) = options.resolver {
+        resolver.apply(&mut request);
     }
     Ok(request)
 }

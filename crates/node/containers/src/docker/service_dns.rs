@@ -2,27 +2,26 @@
 //!
 //! The agent's forwarder resolves these names, and carries the connections. This takes two steps:
 //!
-//! - Before the start, `nameservers` asks the forwarder for the address of its DNS server, which becomes the
-//!   container's first nameserver.
+//! - Before the start, `resolver` asks the forwarder for the address of its DNS server, which becomes the
+//!   container's only nameserver.
 //! - After the start, `register` sends the container's IP address to the forwarder, which needs it to
 //!   recognize the container and to connect to it. So containers without service DNS register too.
 //!
 //! The task's `SERVICE_LABEL` is `STACK/SERVICE`, followed by the word `names` if it uses service DNS.
 
-use std::{io, net::IpAddr, path::PathBuf};
+use std::{io, net::Ipv4Addr, path::PathBuf};
 
-use mesarch_forwarder::{
-    control,
-    machine::{RESOLV_CONF, nameservers},
+use bollard::models::ContainerCreateBody;
+use mesarch_forwarder::{control, machine};
+use mesarch_proto::{
+    forwarder::{self, InstanceName},
+    mesos::v1::Parameter,
 };
-use mesarch_proto::forwarder::{self, InstanceName};
 use mesarch_types::SERVICE_LABEL;
 
 use crate::{Container, Started};
 
-/// The nameservers behind the stub of systemd-resolved.
-const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
-/// The API of the daemon does not show its setting `dns`.
+/// The API of the daemon does not show its settings for DNS.
 const DAEMON_SETTINGS: &str = "/etc/docker/daemon.json";
 
 /// The value of the label [`SERVICE_LABEL`]: `STACK/SERVICE`, or `STACK/SERVICE names` with service DNS.
@@ -49,10 +48,9 @@ pub(super) struct ServiceContainer {
     framework: String,
     instance: InstanceName,
     uses_service_dns: bool,
-    /// The nameservers of the task, or else those of the daemon.
-    own_nameservers: Vec<String>,
-    /// False on the default bridge, where programs ask the nameservers themselves.
-    has_docker_resolver: bool,
+    /// The forwarder uses these two lists for outside names.
+    nameservers: Vec<String>,
+    search_domains: Vec<String>,
 }
 
 impl ServiceContainer {
@@ -62,11 +60,10 @@ impl ServiceContainer {
         let ServiceLabel { service, uses_service_dns } = ServiceLabel::parse(label.value());
 
         let parameters = &container.task.container.as_ref()?.docker.as_ref()?.parameters;
-        let dns_parameters = parameters.iter().filter(|parameter| parameter.key == "dns");
-        let mut own_nameservers: Vec<String> =
-            dns_parameters.map(|parameter| parameter.value.clone()).collect();
-        if own_nameservers.is_empty() {
-            own_nameservers = daemon_nameservers().await.unwrap_or_default();
+        let nameservers = setting(parameters, "dns").await;
+        let mut search_domains = setting(parameters, "dns-search").await;
+        if search_domains.is_empty() {
+            search_domains = machine::search_domains().await;
         }
 
         Some(Self {
@@ -78,35 +75,29 @@ impl ServiceContainer {
                 task: container.task.task_id.value.clone(),
             },
             uses_service_dns,
-            own_nameservers,
-            has_docker_resolver: container.run.settings.has_own_networks,
+            nameservers,
+            search_domains,
         })
     }
 
-    /// Waits until the forwarder can resolve services for the container, and returns its nameservers. Without
-    /// service DNS, the list is empty.
-    pub(super) async fn nameservers(&self) -> io::Result<Vec<String>> {
+    /// Waits until the forwarder can resolve services for the container. Returns `None` without service DNS.
+    pub(super) async fn resolver(&self) -> io::Result<Option<Resolver>> {
         if !self.uses_service_dns {
-            return Ok(Vec::new());
+            return Ok(None);
         }
-        let Some(resolver) = control::resolver(&self.work_dir, &self.instance).await? else {
-            return Ok(Vec::new());
-        };
-
-        let mut servers = vec![resolver.to_string()];
-        servers.extend_from_slice(&self.own_nameservers);
-        // Add fallbacks only behind Docker's resolver, which asks in order. musl asks all servers at once,
-        // and could accept a fallback's NXDOMAIN for a service.
-        if self.own_nameservers.is_empty() && self.has_docker_resolver {
-            servers.extend(fallback_nameservers().await);
-        }
-        Ok(servers)
+        Ok(Some(Resolver { address: control::resolver(&self.work_dir, &self.instance).await? }))
     }
 
     /// Keeps the container registered until it ends.
     pub(super) fn register(self, Started { running, wait }: Started) -> Started {
         let Self {
-            work_dir, first_process_file, framework, instance, uses_service_dns, own_nameservers, ..
+            work_dir,
+            first_process_file,
+            framework,
+            instance,
+            uses_service_dns,
+            nameservers,
+            search_domains,
         } = self;
         let Some(ip) = running.addresses.iter().find(|ip| ip.is_ipv4()).map(ToString::to_string) else {
             return Started { running, wait };
@@ -119,7 +110,8 @@ impl ServiceContainer {
             pid: if running.pid.is_some() && first_process_file.exists() { running.pid } else { None },
             destinations: Vec::new(),
             is_caller: uses_service_dns,
-            has_own_nameservers: !own_nameservers.is_empty(),
+            nameservers,
+            search_domains,
         };
 
         let wait = Box::pin(async move {
@@ -132,21 +124,43 @@ impl ServiceContainer {
     }
 }
 
-async fn daemon_nameservers() -> Option<Vec<String>> {
-    let text = tokio::fs::read(DAEMON_SETTINGS).await.ok()?;
-    let settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
-    serde_json::from_value(settings.get("dns")?.clone()).ok()
+/// The values of a task's parameter, or else those of the daemon's setting with the same name.
+async fn setting(parameters: &[Parameter], key: &str) -> Vec<String> {
+    let values: Vec<_> = parameters
+        .iter()
+        .filter(|parameter| parameter.key == key)
+        .map(|parameter| parameter.value.clone())
+        .collect();
+    if values.is_empty() { daemon_setting(key).await.unwrap_or_default() } else { values }
 }
 
-/// The nameservers of the machine that a container reaches itself. They resolve outside names while no
-/// forwarder runs.
-async fn fallback_nameservers() -> Vec<String> {
-    for file in [RESOLV_CONF, SYSTEMD_RESOLV_CONF] {
-        let mut found = nameservers(file).await;
-        found.retain(|ip| ip.is_ipv4() && !ip.is_loopback());
-        if !found.is_empty() {
-            return found.iter().map(IpAddr::to_string).collect();
+async fn daemon_setting(key: &str) -> Option<Vec<String>> {
+    let text = tokio::fs::read(DAEMON_SETTINGS).await.ok()?;
+    let settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
+    serde_json::from_value(settings.get(key)?.clone()).ok()
+}
+
+/// The resolver of a container with service DNS.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Resolver {
+    /// `None` if names do not work on this machine.
+    address: Option<Ipv4Addr>,
+}
+
+impl Resolver {
+    /// Replaces the nameservers and search domains of the task, the daemon and the machine. With them, the
+    /// name of a service could resolve outside.
+    pub(super) fn apply(self, request: &mut ContainerCreateBody) {
+        let host = request.host_config.get_or_insert_default();
+        if let Some(address) = self.address {
+            host.dns = Some(vec![address.to_string()]);
         }
+
+        // For Docker, a dot means no search domain. glibc and Go then search the domain of the host name, so
+        // a container whose name may have one gets a domain that never exists.
+        let may_have_domain =
+            host.uts_mode.is_some() || request.hostname.as_ref().is_some_and(|name| name.contains('.'));
+        let domain = if may_have_domain { "invalid" } else { "." };
+        host.dns_search = Some(vec![domain.to_owned()]);
     }
-    Vec::new()
 }

@@ -1,0 +1,79 @@
+#!/usr/bin/env bash
+# Nobody gets what is meant for another: the connections to a service, the address of a container, a check, or a session cookie.
+source "$(dirname "$0")/../../lab/lab.sh"
+
+quick='stop_grace_period: 0s, deploy: { update_config: { monitor: 0s } }'
+idle="image: box, command: sleep 900, $quick"
+
+# Deploys the stack shop with the services on the standard input. The user is $1.
+deploy() {
+  { printf 'name: shop\nservices:\n' && cat; } >shop.yml
+  "$1" stack deploy shop.yml --yes --timeout=3m
+}
+
+container_of() { docker ps --quiet --filter "label=com.docker.compose.service=$1"; }
+inside() { docker exec "$(container_of "$1")" "${@:2}"; }
+
+start_with_docker() {
+  start_engine 1
+  bootstrap start_master
+  busybox_root root
+  chmod -R a+rX root
+  use_engine 1
+  tar -c -C root . | import_image 1 box
+  with_join_token start_agent 1
+  await_agents 1
+}
+
+# resolve SERVICE NAME: prints the address that the C library finds, in parentheses, or "bad address".
+resolve() { inside "$1" timeout 30 wget -O /dev/null "http://$2:8000"; }
+
+case_the_name_of_a_service_never_resolves_outside() {
+  add_lan 1 1
+  for address in 10.0.0.{2,3}; do ip address add "$address/32" dev lan; done
+  ip -n a1 route add default via 10.0.0.1
+  nameserver=(python3 "$repository/tests/system/scenarios/nameserver.py")
+  spawn machine hub "${nameserver[@]}" 10.0.0.1 db {db,wiki-machine}.corp.example
+  spawn file hub "${nameserver[@]}" 10.0.0.2 db {db,wiki-file}.file.example
+  spawn daemon hub "${nameserver[@]}" 10.0.0.3 db {db,wiki-daemon}.daemon.example
+  spawn stub a1 "${nameserver[@]}" 127.0.0.53 private.example
+  printf 'nameserver 10.0.0.1\nsearch corp.example\n' | replace_etc resolv.conf
+  mount -t tmpfs settings /etc/docker
+  start_with_docker
+
+  deploy mesarch <<END
+  db: { image: box, command: httpd -f -p 8000 -h /www, $quick }
+  machine: { $idle, hostname: app.corp.example, dns_opt: ["ndots:5", "timeout:1"] }
+  file: { $idle, dns: 10.0.0.2, dns_search: file.example, dns_opt: ["timeout:1"] }
+  prying: { $idle, dns: 127.0.0.53 }
+END
+  # Executors read this file at each start.
+  echo '{ "dns": ["10.0.0.3"], "dns-search": ["daemon.example"] }' >/etc/docker/daemon.json
+  echo "  daemon: { $idle, dns_opt: ['timeout:1'] }" >>shop.yml
+  mesarch stack deploy shop.yml --yes --timeout=3m
+
+  : Without a forwarder, no other nameserver answers.
+  kill -STOP "${pids[a1]}"
+  kill -KILL "$(forwarder_of 1)"
+  lookups=()
+  for caller in machine file daemon; do
+    prints 'bad address' resolve $caller db &
+    lookups+=($!)
+  done
+  wait_for_all "${lookups[@]}"
+  kill -CONT "${pids[a1]}"
+
+  : Search domains and nameservers apply only to other names.
+  for caller in machine file daemon; do
+    eventually prints '(198\.18\.' resolve $caller db
+    eventually prints '(10\.0\.0\.1:' resolve $caller "wiki-$caller"
+    # musl asks all nameservers at once, and takes the first answer.
+    prints '^1$' docker inspect --format '{{len .HostConfig.Dns}}' "$(container_of $caller)"
+  done
+  eventually prints '(10\.0\.0\.1:' resolve machine db.corp.example
+
+  : The forwarder reaches no nameserver for a container that the container cannot reach.
+  prints 'bad address' resolve prying private.example
+}
+
+run_case "$@"
