@@ -76,4 +76,21 @@ END
   prints 'bad address' resolve prying private.example
 }
 
+case_a_container_claims_the_address_of_its_neighbor_only_with_cap_add() {
+  add_lan 1 1
+  start_with_docker
+  forger="$idle, sysctls: { net.ipv4.ip_nonlocal_bind: 1 }"
+  deploy mesarch <<END 2>&1 | tee deploy.log
+  victim: { $idle }
+  thief: { $forger }
+  trusted: { $forger, cap_add: [NET_RAW] }
+END
+
+  address=$(docker inspect --format '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' "$(container_of victim)")
+  claim=(arping -U -c 1 -I eth0 -s "$address" "$address")
+  prints 'Sent 1 ' inside trusted "${claim[@]}"
+  fails_with 'not permitted' inside thief "${claim[@]}"
+  grep --quiet 'with NET_RAW, it can take the address' deploy.log
+}
+
 run_case "$@"

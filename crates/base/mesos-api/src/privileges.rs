@@ -117,6 +117,17 @@ pub fn capability_name(text: &str) -> String {
     name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
 }
 
+/// Returns true if the Docker container of a task asks for a capability, by its name or with all others.
+pub fn adds_capability(task: &TaskInfo, name: &str) -> bool {
+    let Some(docker) = task.container.as_ref().and_then(|container| container.docker.as_ref()) else {
+        return false;
+    };
+
+    let parameters = docker.parameters.iter().filter(|parameter| parameter.key == "cap-add");
+    let mut added = parameters.map(|parameter| capability_name(&parameter.value));
+    docker.privileged() || added.any(|capability| capability == name || capability == "ALL")
+}
+
 fn of_container<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: Option<&str>) -> Vec<Privilege<'a>> {
     match (container.r#type == Type::Docker as i32, &container.docker, team) {
         (false, None, _) => without_docker(container),

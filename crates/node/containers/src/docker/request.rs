@@ -6,7 +6,11 @@ use bollard::models::{
     ContainerCreateBody, DeviceRequest, HealthConfig, HostConfig, Mount, MountBindOptions, MountType,
     PortBinding,
 };
-use mesarch_mesos_api::{ports::host_ports, privileges::TIME_ZONE_FILES, secrets::is_file};
+use mesarch_mesos_api::{
+    ports::host_ports,
+    privileges::{TIME_ZONE_FILES, adds_capability},
+    secrets::is_file,
+};
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
 };
@@ -88,6 +92,16 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         docker.parameters.iter().partition(|parameter| matches!(parameter.key.as_str(), "net" | "network"));
     for parameter in networks.into_iter().chain(others) {
         parameters::apply(&mut request, &parameter.key, &parameter.value)?;
+    }
+
+    // Stacks share a bridge, and the forwarder knows a container by its address. Raw sockets can forge that.
+    if has_variable(task, SLOT_VARIABLE) && !adds_capability(task, "NET_RAW") {
+        request
+            .host_config
+            .get_or_insert_default()
+            .cap_drop
+            .get_or_insert_default()
+            .push("NET_RAW".to_owned());
     }
 
     options.confinement.apply(&mut request);
@@ -354,6 +368,21 @@ mod tests {
         let name = "mesos-c".into();
         let options = ContainerOptions { name, sandbox: sandbox.into(), volumes, ..Default::default() };
         create(&json::decode(text.as_bytes()).unwrap(), &options)
+    }
+
+    #[test]
+    fn an_instance_has_raw_sockets_only_on_request() {
+        let dropped = |variable: &str, added: &str| {
+            let docker = format!(r#","parameters":[{{"key":"cap-add","value":"{added}"}}]"#);
+            let variables = format!(r#"{{"variables":[{{"name":"{variable}","value":"1"}}]}}"#);
+            let task = format!(r#","command":{{"value":"true","environment":{variables}}}"#);
+            request(&docker, "", &task).unwrap().host_config.unwrap().cap_drop
+        };
+
+        assert_eq!(dropped(SLOT_VARIABLE, "KILL").unwrap(), ["NET_RAW"]);
+        assert_eq!(dropped(SLOT_VARIABLE, "cap_net_raw"), None);
+        assert_eq!(dropped(SLOT_VARIABLE, "ALL"), None);
+        assert_eq!(dropped("OF_A_FRAMEWORK", "KILL"), None);
     }
 
     const COMMAND: &str = r#","command":{"shell":false}"#;

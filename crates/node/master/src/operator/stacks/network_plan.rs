@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mesarch_mesos_api::privileges::adds_capability;
 use mesarch_proto::cluster::StackPlan;
 use mesarch_services_core::{has_own_network, template_task, traefik, uses_service_dns};
 use mesarch_state::{
@@ -49,7 +50,18 @@ pub(super) fn add_limits(plan: &mut StackPlan, state: &State, stack: &Stack, rou
         }
 
         notes.extend(differences_from_compose(spec));
+        notes.extend(describe_forgery(spec));
     }
+}
+
+/// Warns of a capability with which a container can forge its address.
+fn describe_forgery(spec: &ServiceSpec) -> Option<String> {
+    let task = template_task(&spec.template);
+    let capability = ["NET_RAW", "NET_ADMIN"].into_iter().find(|name| adds_capability(&task, name))?;
+    Some(format!(
+        "with {capability}, it can take the address of another stack's container on its agent, read that \
+         container's traffic, and reach that stack's services"
+    ))
 }
 
 /// Names the agents that report a `reason` for lacking a feature, with the reason of the first agent.
