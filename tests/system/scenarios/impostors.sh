@@ -93,4 +93,33 @@ END
   grep --quiet 'with NET_RAW, it can take the address' deploy.log
 }
 
+case_a_check_follows_no_redirect_to_another_address() {
+  add_lan 1 1
+  ip address add 169.254.169.254/32 dev lan
+  ip -n a1 route add default via 10.0.0.1
+  spawn metadata hub busybox httpd -f -vv -p 169.254.169.254:80 -h "$work"
+  touch probe credentials
+  eventually at a1 curl --silent --fail --noproxy '*' http://169.254.169.254/probe
+  bootstrap start_master
+  with_join_token start_agent 1
+  await_agents 1
+
+  install --mode=644 /dev/stdin /run/redirect.py <<'END'
+import http.server, os
+
+class Handler(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(302)
+        self.send_header("Location", "/second" if self.path == "/" else "http://169.254.169.254/credentials")
+        self.end_headers()
+
+http.server.HTTPServer(("", int(os.environ["PORT0"])), Handler).serve_forever()
+END
+  deploy mesarch <<<"  web: { command: /usr/bin/python3 /run/redirect.py, ports: [8000], x-mesarch: { check: { http: / } }, $quick }"
+
+  eventually grep --quiet --recursive --include=stderr 'GET /second' a1
+  grep --quiet probe metadata.log
+  lacks credentials cat metadata.log
+}
+
 run_case "$@"

@@ -27,6 +27,7 @@ use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until, timeout},
 };
+use url::Url;
 
 use crate::{
     stack_check::{CheckSource, StackCheck},
@@ -380,14 +381,43 @@ fn enter_network(pid: Option<i32>) -> io::Result<()> {
     setns(theirs, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
 }
 
-/// Returns the status code of an HTTP response, like Mesos with the program `curl`. It follows redirects and
-/// accepts any certificate.
+/// Returns the status code of an HTTP response. Follows redirects only to the same host and port: the task
+/// chooses their targets, and the packet rules of its team do not apply to a check.
 fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
+    /// After this number of redirects, the next one is the result.
+    const REDIRECTS_MAX: usize = 10;
+    let start = std::time::Instant::now();
+
+    let mut response = request_once(url, longest)?;
+    for _ in 0..REDIRECTS_MAX {
+        let Some(target) = response.redirect.take().filter(|target| has_same_address(url, target)) else {
+            break;
+        };
+        // For `curl`, zero means no limit.
+        let remaining = longest.saturating_sub(start.elapsed()).max(TIMEOUT_MIN);
+        response = request_once(target.as_str(), remaining)?;
+    }
+    Ok(response.status)
+}
+
+fn has_same_address(url: &str, target: &Url) -> bool {
+    Url::parse(url).is_ok_and(|url| {
+        url.host() == target.host() && url.port_or_known_default() == target.port_or_known_default()
+    })
+}
+
+struct HttpResponse {
+    status: u32,
+    redirect: Option<Url>,
+}
+
+/// Sends one request, like Mesos with the program `curl`. Accepts any certificate.
+fn request_once(url: &str, longest: Duration) -> Result<HttpResponse, ExecError> {
     /// By convention, no account has this id. Tasks that run as `nobody` could send signals to a process with
     /// that one.
     const UNUSED_ID: u32 = 65_533;
     let mut curl = Command::new("curl");
-    // The task's server chooses the responses and the targets of redirects.
+    // The task's server chooses the responses.
     if users::can_switch() {
         curl.uid(UNUSED_ID).gid(UNUSED_ID).current_dir("/");
     }
@@ -396,19 +426,22 @@ fn request(url: &str, longest: Duration) -> Result<u32, ExecError> {
         "--proto",
         "=http,https",
         "--silent",
-        "--location",
         "--insecure",
         "--globoff",
         "--output",
         "/dev/null",
     ]);
-    curl.args(["--write-out", "%{http_code}", "--max-time", &longest.as_secs_f64().to_string(), "--", url]);
+    curl.args(["--write-out", "%{http_code} %{redirect_url}"]);
+    curl.args(["--max-time", &longest.as_secs_f64().to_string(), "--", url]);
     // Otherwise, the executor could take it for an orphan and wait for it.
     curl.process_group(0);
     let output = curl.env_clear().env("PATH", PATH).output()?;
-    let code = std::str::from_utf8(&output.stdout).ok().and_then(|code| code.trim().parse().ok());
+
+    let text = String::from_utf8_lossy(&output.stdout);
+    let (status, redirect) = text.split_once(' ').unwrap_or_default();
     let failed = || ExecError::Failed(io::Error::other("the service did not answer"));
-    code.filter(|code| *code > 0).ok_or_else(failed)
+    let status = status.parse::<u32>().ok().filter(|status| *status > 0).ok_or_else(failed)?;
+    Ok(HttpResponse { status, redirect: Url::parse(redirect).ok() })
 }
 
 /// Converts a time of a check. Frameworks use huge numbers for "never".
@@ -597,6 +630,15 @@ mod tests {
             [f64::MAX, f64::INFINITY, -1.0, f64::NAN].map(seconds),
             [UNLIMITED, UNLIMITED, Duration::ZERO, Duration::ZERO]
         );
+    }
+
+    #[test]
+    fn a_redirect_must_keep_the_host_and_the_port() {
+        let follows = |target: &str| has_same_address("http://127.0.0.1:80/", &Url::parse(target).unwrap());
+        assert!(follows("http://127.0.0.1/login"));
+        for target in ["http://169.254.169.254/", "http://127.0.0.1:81/", "http://127.0.0.1:80@other/"] {
+            assert!(!follows(target), "{target}");
+        }
     }
 
     #[tokio::test]
