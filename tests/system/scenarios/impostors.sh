@@ -122,4 +122,19 @@ END
   lacks credentials cat metadata.log
 }
 
+case_the_web_ui_links_to_no_task_on_the_host_of_a_master() {
+  add_lan 1 1
+  bootstrap start_master
+  with_join_token spawn_agent a0 hub 10.0.0.1 --hostname=10.0.0.1 --resources='cpus:4;mem:4096' --docker-socket="$work/none.sock"
+  eventually prints active mesarch get agents
+  deploy mesarch <<END
+  web: { command: 'busybox httpd -f -p \$\$PORT0', ports: ["8443:8000", "10.0.0.11:8080:8000"], $quick }
+END
+
+  token=$(sed -n 's/^token = "\(.*\)"/\1/p' admin.toml)
+  page=(http --insecure --header "Authorization: Bearer $token" https://10.0.0.1:5050/ui/stacks/shop)
+  eventually prints 'href="http://10.0.0.11:8080/"' "${page[@]}"
+  lacks 'href="https://10.0.0.1:8443' "${page[@]}"
+}
+
 run_case "$@"

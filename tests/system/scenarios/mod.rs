@@ -126,6 +126,7 @@ cases! {
 cases! {
     #[ignore = "system: needs root and Docker"]
     impostors:
+    the_web_ui_links_to_no_task_on_the_host_of_a_master,
     a_check_follows_no_redirect_to_another_address,
     a_container_claims_the_address_of_its_neighbor_only_with_cap_add,
     the_name_of_a_service_never_resolves_outside,

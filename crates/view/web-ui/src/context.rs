@@ -21,6 +21,8 @@ pub struct PageContext {
     pub masters: Arc<Health>,
     /// Node id of the master that serves the page.
     pub own_node: u64,
+    /// Further addresses of that master, with or without a port: the one in the request, and its other names.
+    pub own_addresses: Vec<String>,
     /// Time since this master was last known to be up to date, in milliseconds.
     pub staleness_ms: Option<u64>,
     /// Name of the cluster; may be empty.

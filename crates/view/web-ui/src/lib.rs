@@ -22,6 +22,7 @@ mod context;
 mod format;
 mod layout;
 mod list;
+mod master_hosts;
 mod names;
 mod pages;
 mod route;

@@ -17,6 +17,7 @@ use crate::{
     format::{count, duration, percent, share, shortened},
     layout::Document,
     list::{List, first_by_key},
+    master_hosts::MasterHosts,
     reports,
     view::FrameworkRow,
 };
@@ -137,11 +138,12 @@ impl PageContext {
         let framework = &row.framework;
         let short_id = view.short_id(&row.framework.id);
 
+        let web_page = reports::web_address(framework).filter(|url| MasterHosts::of(self).allows_link(url));
         let buttons = html! {
             @if framework.is_built_in() {
                 a.btn href=(Section::Stacks.object_path(&framework.spec.name)) { "Show its stack" }
             } @else if row.is_present() {
-                @if let Some(url) = reports::web_address(framework) { a.btn href=(url) rel="noreferrer" { "Open its web page" } }
+                @if let Some(url) = web_page { a.btn href=(url) rel="noreferrer" { "Open its web page" } }
                 (self.button(&ActionKind::Teardown.on(short_id), "Tear down", "danger"))
             }
         };

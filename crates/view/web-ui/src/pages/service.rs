@@ -14,6 +14,7 @@ use crate::{
     format::count,
     layout::Document,
     list::step,
+    master_hosts::MasterHosts,
     route::with_parameters,
     sandbox::OUTPUT_INSTANCES_MAX,
     view::AgentState,
@@ -25,7 +26,7 @@ fn output_path(stack: &str, service: &str) -> String {
 
 /// Writes a published TCP port as a link. `address` is the one that the file names, and `host` an agent that
 /// has the port.
-fn port_link(port: u16, address: Option<IpAddr>, host: Option<&str>) -> Markup {
+fn port_link(masters: &MasterHosts, port: u16, address: Option<IpAddr>, host: Option<&str>) -> Markup {
     let host = match address.filter(|address| !address.is_unspecified()) {
         Some(address) if address.is_loopback() => return html! { (authority(&address.to_string(), port)) },
         Some(address) => Some(address.to_string()),
@@ -33,22 +34,22 @@ fn port_link(port: u16, address: Option<IpAddr>, host: Option<&str>) -> Markup {
     };
 
     let scheme = if matches!(port, 443 | 8443) { "https" } else { "http" };
-    html! {
-        @match host {
-            Some(host) => { a href={ (scheme) "://" (authority(&host, port)) "/" } rel="noreferrer" { (port) } }
-            None => { (port) }
-        }
+    match host.map(|host| format!("{scheme}://{}/", authority(&host, port))) {
+        Some(url) if masters.allows_link(&url) => html! { a href=(url) rel="noreferrer" { (port) } },
+        _ => html! { (port) },
     }
 }
 
 /// Writes the ports of an instance on its agent. Those that the file publishes are links.
-pub(super) fn slot_ports(row: &StackRow, service: &str, slot: &StackSlot) -> Markup {
+pub(super) fn slot_ports(masters: &MasterHosts, row: &StackRow, service: &str, slot: &StackSlot) -> Markup {
     let spec = row.stack.spec(service, slot.revision);
     few(slot.ports.iter().enumerate().map(|(position, number)| {
         let port = spec.and_then(|spec| spec.template.agent_ports().nth(position));
         let address = port.filter(|port| !port.is_udp).and_then(|port| port.address);
         match address.zip(u16::try_from(*number).ok()) {
-            Some((address, number)) => port_link(number, Some(address), Some(slot.hostname.as_str())),
+            Some((address, number)) => {
+                port_link(masters, number, Some(address), Some(slot.hostname.as_str()))
+            }
             None => html! { (number) },
         }
     }))
@@ -98,10 +99,11 @@ impl PageContext {
         if !row.shows_instances {
             return few(spec.published.keys().map(|port| html! { (port) }));
         }
+        let masters = MasterHosts::of(self);
         few(spec
             .published
             .keys()
-            .map(|port| port_link(*port, spec.published_addresses.get(port).copied(), host)))
+            .map(|port| port_link(&masters, *port, spec.published_addresses.get(port).copied(), host)))
     }
 
     fn service_buttons(&self, row: &StackRow, service: &StackService) -> Markup {

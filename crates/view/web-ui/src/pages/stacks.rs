@@ -17,6 +17,7 @@ use crate::{
     format::{count, shortened, words},
     layout::Document,
     list::{List, PAGE_ROWS, Search, first_by_key},
+    master_hosts::MasterHosts,
 };
 
 /// Maximum number of stacks on the overview.
@@ -237,6 +238,7 @@ impl PageContext {
             first_by_key(&all, PAGE_ROWS, |(name, slot)| (is_fine(slot), slot.slot, *name, slot.run));
         shown.sort_by_key(|(name, slot)| (*name, slot.run, slot.slot, slot.revision));
 
+        let masters = MasterHosts::of(self);
         let rows = html! {
             @for (name, slot) in &shown {
                 tr {
@@ -247,7 +249,7 @@ impl PageContext {
                     td { (slot_status(slot.state())) }
                     td.reason { (self.view.with_short_names(&slot.reason)) }
                     td.p2 { @if !slot.agent_id.is_empty() { (self.agent_link(&slot.agent_id.as_str().into())) } }
-                    td.p3 { (slot_ports(row, name, slot)) }
+                    td.p3 { (slot_ports(&masters, row, name, slot)) }
                     td.n.p2 { @if slot.revision > 0 { (slot.revision) } }
                 }
             }

@@ -235,6 +235,7 @@ impl Cluster {
                 ..Health::default()
             }),
             own_node: 1,
+            own_addresses: Vec::new(),
             staleness_ms: Some(0),
             cluster: "test".into(),
             policies: vec!["drf".into()],

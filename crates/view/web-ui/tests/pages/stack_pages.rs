@@ -222,6 +222,15 @@ fn only_ports_that_a_browser_can_reach_are_links() {
     let links = html.split("href=\"http").skip(1).filter_map(|rest| rest.split('"').next());
     assert_eq!(links.collect::<Vec<_>>(), ["s://[fd00::1]:443/", "://node1:8080/"]);
     assert_contains(&html, ", 127.0.0.1:9090");
+
+    // The browser would send its session cookie to the hosts of masters.
+    let mut browser = shop.cluster.browser(None);
+    browser.context.own_addresses = vec!["Node1:5050".into()];
+    std::sync::Arc::get_mut(&mut browser.context.masters).unwrap().members[1].client =
+        "[fd00::1]:5050".into();
+    let html = browser.open("/ui/stacks/shop").html;
+    assert!(!html.contains("href=\"http"), "{html}");
+    assert_contains(&html, "443, 8080");
 }
 
 #[test]

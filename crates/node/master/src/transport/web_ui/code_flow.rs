@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::body::Body;
-use http::{HeaderValue, Response, StatusCode, Uri, header};
+use http::{HeaderValue, Response, StatusCode, header};
 use mesarch_http_server::node_api::endpoints::empty;
 use mesarch_oidc::{CallbackError, CodeFlow, Jwt, ProviderError, VerifyError};
 use mesarch_proto::security::ExchangeRequest;
@@ -37,13 +37,13 @@ impl From<ProviderError> for ApiError {
 
 impl UiRequest<'_> {
     /// Sends the browser to the provider.
-    pub(super) async fn begin_code_flow(&self, name: &str, uri: &Uri) -> Response<Body> {
+    pub(super) async fn begin_code_flow(&self, name: &str) -> Response<Body> {
         if let Some(response) = self.sign_in_refusal() {
             return response;
         }
 
         let next = SignIn::target(self.parameters.get("next"));
-        self.redirect_to_provider(name, uri, next).await.unwrap_or_else(|error| self.refused(next, &error))
+        self.redirect_to_provider(name, next).await.unwrap_or_else(|error| self.refused(next, &error))
     }
 
     /// Starts a session for a browser that returns from the provider.
@@ -68,16 +68,11 @@ impl UiRequest<'_> {
         self.with_cookie(response, COOKIE, "", Duration::ZERO)
     }
 
-    async fn redirect_to_provider(
-        &self,
-        name: &str,
-        uri: &Uri,
-        next: &str,
-    ) -> Result<Response<Body>, ApiError> {
+    async fn redirect_to_provider(&self, name: &str, next: &str) -> Result<Response<Body>, ApiError> {
         let (issuer, client) = self.issuer_for_people(name)?;
         // A forged host changes only the forger's own flow, and the provider accepts only registered
         // addresses.
-        let host = uri.authority().map_or(self.header(header::HOST), |authority| authority.as_str());
+        let host = self.host();
         let scheme = if self.context.client.peer.is_encrypted { "https" } else { "http" };
         let ui_url = client.ui_url.unwrap_or_else(|| format!("{scheme}://{host}"));
         let flow = CodeFlow::begin(name, ui_url + &SignIn::callback_path(name), next, wall_now());

@@ -68,6 +68,8 @@ struct UiRequest<'a> {
     context: &'a RequestContext,
     /// The path of the request, to which links are relative.
     path: &'a str,
+    /// The host and port in the request's URI, as in HTTP/2.
+    authority: Option<&'a str>,
     headers: HeaderMap,
     parameters: Parameters,
 }
@@ -84,11 +86,20 @@ pub(crate) async fn answer(
 ) -> Response<Body> {
     let (head, body) = request.into_parts();
     let parameters = Parameters::parse(head.uri.query().unwrap_or_default().as_bytes());
-    let request = UiRequest { server, ui, context, path: head.uri.path(), headers: head.headers, parameters };
+    let authority = head.uri.authority().map(|authority| authority.as_str());
+    let request = UiRequest {
+        server,
+        ui,
+        context,
+        path: head.uri.path(),
+        authority,
+        headers: head.headers,
+        parameters,
+    };
 
     let answered = match (Route::parse(head.uri.path()), head.method) {
         (Route::SignIn, Method::POST) => Ok(request.sign_in(Some(body)).await),
-        (Route::BeginCodeFlow(issuer), Method::GET) => Ok(request.begin_code_flow(&issuer, &head.uri).await),
+        (Route::BeginCodeFlow(issuer), Method::GET) => Ok(request.begin_code_flow(&issuer).await),
         (Route::FinishCodeFlow(issuer), Method::GET) => Ok(request.finish_code_flow(&issuer).await),
         (Route::SignOut, Method::POST) => Ok(request.sign_out().await),
         (route, Method::GET | Method::HEAD) => request.get(route).await,
@@ -219,6 +230,11 @@ impl UiRequest<'_> {
         self.headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default()
     }
 
+    /// The host and port under which the browser reaches this master.
+    fn host(&self) -> &str {
+        self.authority.unwrap_or(self.header(header::HOST))
+    }
+
     /// Returns this master's state as the caller may see it.
     async fn view(&self) -> Result<Arc<View>, Busy> {
         let server = self.server;
@@ -232,11 +248,15 @@ impl UiRequest<'_> {
         let caller = &self.context.caller;
         let name = caller.name().to_owned();
         let permissions = caller.permissions.clone();
+        let mut own_addresses = server.options.port.allowed_hosts.clone();
+        own_addresses.push(self.host().to_owned());
+
         Ok(PageContext {
             masters: health::current(server).await,
             view: self.view().await?,
             visitor: Visitor { name, is_admin: caller.is_admin, permissions },
             own_node: server.options.node_id,
+            own_addresses,
             staleness_ms: server.consensus.staleness().and_then(|age| age.as_millis().try_into().ok()),
             cluster: server.options.cluster.clone(),
             policies: server.policies.names().map(str::to_owned).collect(),
