@@ -24,13 +24,13 @@ END
 start_worker() {
   mount --bind "disk$1" /srv
   start_engine "$1"
-  start_agent "$@" --no-limits --docker-registry="$work/images"
+  start_agent "$@" --no-limits
 }
 
 set_up() {
   add_lan 1 2
   bootstrap start_master
-  mkdir -p images disk{1,2}/db
+  mkdir -p disk{1,2}/db
   for node in 1 2; do with_join_token boot "a$node" start_worker $node; done
 
   for node in 1 2; do
@@ -104,7 +104,7 @@ restore_backup() {
 
 check_volume_list() {
   mesarch stack volume list shop >volumes
-  for volume in 'shop_image@[0-9a-f]*' shop_docker-data shop:/srv/db shop_runc-data; do
+  for volume in 'shop_image@[0-9a-f]*' shop_docker-data shop:/srv/db; do
     prints "^$volume  *shop  *node1 .* [1-9][0-9.]* \?M" cat volumes
   done
   (($(grep --count node1 volumes) == ${#services[@]}))
@@ -138,21 +138,14 @@ check_deletion() {
 
 case_postgres_keeps_its_rows_with_each_kind_of_local_data() {
   set_up
-  engine 1 save --output images/postgres:17.tar postgres:17
   write_stack <<'END'
 services:
   image: { <<: *database }
   named: { <<: *database, volumes: ["docker-data:/var/lib/postgresql/data"] }
   path: { <<: *database, volumes: ["/srv/db:/var/lib/postgresql/data"] }
-  runc:
-    <<: *database
-    volumes: ["runc-data:/var/lib/postgresql/data"]
-    x-mesarch: { runtime: runc, backoff_max: 1s, deadline: 2m }
-volumes: { docker-data: {}, runc-data: {} }
+volumes: { docker-data: {} }
 END
-  create_databases image named path runc
-  # A device node of an image must not work in a volume.
-  prints '/var/lib/postgresql/data .*nodev' mesarch exec --no-stdin shop_runc.1 cat /proc/mounts
+  create_databases image named path
 
   mapfile -t processes < <(processes_named postgres)
   kill -KILL "${processes[@]}" || true
@@ -240,25 +233,23 @@ case_anonymous_volumes_outlast_scaling_down_and_an_image_without_them() {
   mkdir notes/data
   tar -C notes -c . | import_image 1 notes:1 'VOLUME /data'
   tar -C notes -c . | import_image 1 notes:2
-  for version in 1 2; do engine 1 save --output "images/notes:$version.tar" "notes:$version"; done
   write_stack <<'END'
 services:
-  docker: &notes
+  notes:
     image: notes:${VERSION}
     command: [sleep, "1000"]
     restart: always
     stop_grace_period: 1s
     deploy: { replicas: 2, update_config: { monitor: 0s } }
-  runc: { <<: *notes, x-mesarch: { runtime: runc } }
 END
   mesarch deactivate node2
   deploy 1
   mesarch reactivate node2
-  for service in docker runc; do mesarch exec --no-stdin "shop_$service.1" sh -c 'echo first >/data/note'; done
+  mesarch exec --no-stdin shop_notes.1 sh -c 'echo first >/data/note'
 
   sed --in-place 's/replicas: 2/replicas: 1/' shop.yml
   deploy 2
-  for service in docker runc; do prints first mesarch exec --no-stdin "shop_$service.1" cat /data/note; done
+  prints first mesarch exec --no-stdin shop_notes.1 cat /data/note
 
   : A new VOLUME inside a mounted volume does not hide its files, and does not outlast the rollback.
   write_stack <<'END'

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs each kind of check with a real Docker Engine and with runc, and lets servers hang while they accept connections.
+# Runs each kind of check with a real Docker Engine, and lets servers hang while they accept connections.
 source "$(dirname "$0")/../../lab/lab.sh"
 
 # The first task of each slot.
@@ -21,7 +21,7 @@ all_answer() { for _ in {1..10}; do curl --silent --fail --max-time 5 --output /
 
 # Only the image `checked` has a HEALTHCHECK. Both serve on the port 8080.
 import_images() {
-  mkdir -p root/bin root/www images
+  mkdir -p root/bin root/www
   cp /bin/busybox root/bin/
   for name in sh sleep httpd wget killall; do ln -s busybox "root/bin/$name"; done
   echo page >root/www/index.html
@@ -32,7 +32,6 @@ import_images() {
   tar -c -C root . | import_image 1 plain:1 'CMD ["serve"]'
   tar -c -C root . | import_image 1 checked:1 'CMD ["serve"]' \
     'HEALTHCHECK --interval=1s --timeout=3s --retries=2 --start-period=10m CMD ["wget", "-qO-", "http://127.0.0.1:8080/"]'
-  docker save --output images/checked:1.tar checked:1
 }
 
 set_up() {
@@ -41,7 +40,7 @@ set_up() {
   bootstrap start_master
   use_engine 1
   import_images
-  with_join_token start_agent 1 --no-limits --docker-registry="$work/images"
+  with_join_token start_agent 1 --no-limits
   await_agents 1
 
   cat >shop.yml <<'END'
@@ -57,7 +56,6 @@ END
 case_an_instance_that_hangs_loses_its_traffic_and_is_replaced_later() {
   set_up
   cat >>shop.yml <<'END'
-  runc: { <<: *service, image: "checked:1", x-mesarch: { <<: *policy, runtime: runc } }
   http: { <<: *service, image: "plain:1", ports: [8080], x-mesarch: { <<: *policy, check: { http: / } } }
   proxy: { <<: *service, image: "plain:1", ports: [8000, 8080], healthcheck: { interval: 200ms } }
   idle: { <<: *service, image: "plain:1", command: sleep 600 }
@@ -74,15 +72,15 @@ END
 
   # Every instance becomes ready, and each service that uses the check of its image says so once.
   DELAY=never mesarch stack deploy shop.yml --yes --timeout=3m 2>&1 | tee deploy.log
-  [[ $(grep --only-matching '[a-z]*: uses the HEALTHCHECK' deploy.log | cut -d: -f1 | sort | xargs) == 'runc web' ]]
+  [[ $(grep --only-matching '[a-z]*: uses the HEALTHCHECK' deploy.log | cut -d: -f1 | sort | xargs) == web ]]
   # The engine runs no check itself.
   lacks health docker ps --format '{{.Status}}'
-  for slot in web.1 web.2 runc.1 http.1 proxy.1; do tasks[$slot]=$(field shop $slot task_id); done
+  for slot in web.1 web.2 http.1 proxy.1; do tasks[$slot]=$(field shop $slot task_id); done
   eventually all_answer
 
-  for slot in http.1 web.1 runc.1; do signal_server $slot STOP; done
+  for slot in http.1 web.1; do signal_server $slot STOP; done
   signal_server proxy.1 KILL
-  for slot in proxy.1 web.1 runc.1 http.1; do eventually is shop $slot unhealthy; done
+  for slot in proxy.1 web.1 http.1; do eventually is shop $slot unhealthy; done
   eventually all_answer
 
   # The check of `db` has failed all this time, within the start period of its image.
@@ -93,7 +91,7 @@ END
   # A new delay replaces no healthy instance, and none that has only the check of its ports.
   for slot in "${!tasks[@]}"; do [[ $(field shop "$slot" task_id) == "${tasks[$slot]}" ]]; done
   DELAY=1s mesarch stack deploy shop.yml --yes --detach
-  for slot in web.1 runc.1 http.1; do eventually is_replaced $slot; done
+  for slot in web.1 http.1; do eventually is_replaced $slot; done
   for slot in web.2 proxy.1; do [[ $(field shop $slot task_id) == "${tasks[$slot]}" ]]; done
   is shop proxy.1 unhealthy
 }

@@ -18,22 +18,13 @@ pub struct ImageCheck {
     pub start_interval: Option<Duration>,
 }
 
-/// The meaning of `CommandInfo.arguments` in a runtime.
-#[derive(Clone, Copy)]
-pub(crate) enum Arguments {
-    /// They begin with the name of the program, as in Mesos' own containers.
-    WithProgram,
-    /// They follow the program, as in Docker.
-    AfterProgram,
-}
-
 impl ImageCheck {
     /// Returns `None` if Docker would run no check, as for `HEALTHCHECK NONE`.
-    pub(crate) fn new(config: &HealthConfig, arguments: Arguments) -> Option<Self> {
+    pub(crate) fn new(config: &HealthConfig) -> Option<Self> {
         let retries = config.retries.and_then(|retries| u32::try_from(retries).ok());
         let check = HealthCheck {
             r#type: Some(health_check::Type::Command.into()),
-            command: Some(command(config.test.as_deref()?, arguments)?),
+            command: Some(command(config.test.as_deref()?)?),
             interval_seconds: Some(duration(config.interval).unwrap_or(TIME_DEFAULT).as_secs_f64()),
             timeout_seconds: Some(duration(config.timeout).unwrap_or(TIME_DEFAULT).as_secs_f64()),
             consecutive_failures: Some(retries.filter(|retries| *retries > 0).unwrap_or(RETRIES_DEFAULT)),
@@ -44,16 +35,12 @@ impl ImageCheck {
     }
 }
 
-fn command(test: &[String], arguments: Arguments) -> Option<CommandInfo> {
+fn command(test: &[String]) -> Option<CommandInfo> {
     let (kind, words) = test.split_first()?;
     let (program, rest) = words.split_first()?;
-    let arguments = match arguments {
-        Arguments::WithProgram => words.to_vec(),
-        Arguments::AfterProgram => rest.to_vec(),
-    };
     let command = CommandInfo { value: Some(program.clone()), ..CommandInfo::default() };
     match kind.as_str() {
-        "CMD" => Some(CommandInfo { shell: Some(false), arguments, ..command }),
+        "CMD" => Some(CommandInfo { shell: Some(false), arguments: rest.to_vec(), ..command }),
         "CMD-SHELL" => Some(CommandInfo { shell: Some(true), ..command }),
         _ => None,
     }
@@ -70,8 +57,8 @@ mod tests {
 
     use super::*;
 
-    fn parse(config: Value, arguments: Arguments) -> Option<ImageCheck> {
-        ImageCheck::new(&serde_json::from_value(config).unwrap(), arguments)
+    fn parse(config: Value) -> Option<ImageCheck> {
+        ImageCheck::new(&serde_json::from_value(config).unwrap())
     }
 
     fn timing(check: &HealthCheck) -> [f64; 4] {
@@ -84,31 +71,28 @@ mod tests {
         let second = 1_000_000_000_i64;
         let config = json!({ "Test": ["CMD-SHELL", "a b"], "Interval": 2 * second, "Timeout": second / 2,
             "Retries": 5, "StartPeriod": 90 * second, "StartInterval": 4 * second });
-        let found = parse(config, Arguments::AfterProgram).unwrap();
+        let found = parse(config).unwrap();
         assert_eq!(timing(&found.check), [2.0, 0.5, 5.0, 90.0]);
         assert_eq!(found.start_interval, Some(Duration::from_secs(4)));
         let command = found.check.command.unwrap();
         assert_eq!((command.shell(), command.value()), (true, "a b"));
 
         let config = json!({ "Test": ["CMD", "a"], "Interval": 0, "Timeout": -1, "Retries": 0 });
-        let found = parse(config, Arguments::AfterProgram).unwrap();
+        let found = parse(config).unwrap();
         assert_eq!((timing(&found.check), found.start_interval), ([30.0, 30.0, 3.0, 0.0], None));
     }
 
     #[test]
-    fn the_arguments_have_the_form_of_the_runtime() {
-        for (arguments, expected) in [(Arguments::WithProgram, "a b"), (Arguments::AfterProgram, "b")] {
-            let found = parse(json!({ "Test": ["CMD", "a", "b"] }), arguments).unwrap();
-            let command = found.check.command.unwrap();
-            assert_eq!((command.shell(), command.value()), (false, "a"));
-            assert_eq!(command.arguments.join(" "), expected);
-        }
+    fn the_arguments_follow_the_program() {
+        let command = parse(json!({ "Test": ["CMD", "a", "b"] })).unwrap().check.command.unwrap();
+        assert_eq!((command.shell(), command.value()), (false, "a"));
+        assert_eq!(command.arguments, ["b"]);
     }
 
     #[test]
     fn an_image_without_a_command_has_no_check() {
         for test in [json!(null), json!([]), json!(["NONE"]), json!(["CMD"]), json!(["OTHER", "a"])] {
-            assert_eq!(parse(json!({ "Test": test }), Arguments::AfterProgram), None);
+            assert_eq!(parse(json!({ "Test": test })), None);
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mesarch_proto::mesos::v1::container_info::{DockerInfo, MesosInfo, Type, docker_info::Network};
-use mesarch_proto::mesos::v1::{ContainerInfo, Image, Parameter, image};
+use mesarch_proto::mesos::v1::container_info::{DockerInfo, Type, docker_info::Network};
+use mesarch_proto::mesos::v1::{ContainerInfo, Parameter};
 
 use crate::field::Field;
 use crate::service::{Draft, Row};
@@ -14,14 +14,11 @@ pub(crate) enum Runtime {
     #[default]
     Command,
     Docker,
-    Runc,
 }
 
 /// The limits that Docker knows.
 const ULIMITS: &str =
     "core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime sigpending stack";
-
-pub(crate) const NEEDS_DOCKER: &str = "needs `image` and the runtime docker";
 
 pub(crate) const NO_SIDECARS: &str = "services may run on different agents, so they cannot share a namespace; \
                                       connect them by name, or put both programs into one image";
@@ -34,7 +31,7 @@ pub(crate) const LOGGING: &[Row] = &[
 impl Draft {
     /// Passes the values of a field to Docker. `key` is a flag of `docker run`.
     pub(crate) fn pass(&mut self, field: &Field, key: &str, values: impl IntoIterator<Item = impl ToString>) {
-        self.require_docker(field);
+        self.require_image(field);
         let parameters =
             values.into_iter().map(|value| Parameter { key: key.to_owned(), value: value.to_string() });
         self.docker.parameters.extend(parameters);
@@ -45,12 +42,6 @@ impl Draft {
     pub(crate) fn add_labels(&mut self, field: &Field, labels: BTreeMap<String, String>) {
         self.pass(field, "label", labels.iter().map(|(name, value)| format!("{name}={value}")));
         self.service.labels.extend(labels.into_iter().filter(|(name, _)| name.starts_with("traefik.")));
-    }
-
-    fn require_docker(&self, field: &Field) {
-        if self.runtime != Runtime::Docker {
-            field.error(NEEDS_DOCKER);
-        }
     }
 
     fn require_image(&self, field: &Field) {
@@ -70,14 +61,7 @@ pub(crate) fn finish(runtime: Runtime, mut docker: DockerInfo) -> ContainerInfo 
             ..ContainerInfo::default()
         };
     }
-    let image = Image {
-        r#type: image::Type::Docker.into(),
-        cached: docker.force_pull_image().then_some(false),
-        docker: Some(image::Docker { name: docker.image, ..Default::default() }),
-        appc: None,
-    };
-    let mesos = (runtime == Runtime::Runc).then_some(MesosInfo { image: Some(image) });
-    ContainerInfo { r#type: Type::Mesos.into(), mesos, ..ContainerInfo::default() }
+    ContainerInfo { r#type: Type::Mesos.into(), ..ContainerInfo::default() }
 }
 
 pub(crate) fn image(field: &Field, draft: &mut Draft) {
@@ -87,13 +71,6 @@ pub(crate) fn image(field: &Field, draft: &mut Draft) {
     }
     draft.runtime = Runtime::Docker;
     draft.docker.image = name;
-}
-
-pub(crate) fn runtime(field: &Field, draft: &mut Draft) {
-    draft.require_image(field);
-    if field.choice(&[("docker", false), ("runc", true)]) == Some(true) && draft.runtime == Runtime::Docker {
-        draft.runtime = Runtime::Runc;
-    }
 }
 
 pub(crate) fn pull_policy(field: &Field, draft: &mut Draft) {
@@ -115,7 +92,7 @@ pub(crate) fn pull_policy(field: &Field, draft: &mut Draft) {
 }
 
 pub(crate) fn privileged(field: &Field, draft: &mut Draft) {
-    draft.require_docker(field);
+    draft.require_image(field);
     draft.docker.privileged = field.is_true().then_some(true);
 }
 

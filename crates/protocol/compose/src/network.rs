@@ -146,7 +146,7 @@ pub(crate) fn mode(field: &Field, draft: &mut Draft) {
             ("host", Network::Host),
             ("none", Network::None),
         ],
-        Runtime::Command | Runtime::Runc => &[("host", Network::Host)],
+        Runtime::Command => &[("host", Network::Host)],
     };
     draft.docker.network = field.choice(modes).map(i32::from);
 }

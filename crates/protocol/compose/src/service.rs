@@ -37,7 +37,7 @@ pub(crate) struct Draft {
     pub(crate) runtime: Runtime,
     /// The service without its task and its job.
     pub(crate) service: Service,
-    /// The image and its settings, also for `runc`.
+    /// The image and its settings.
     pub(crate) docker: DockerInfo,
     pub(crate) resources: Resources,
     pub(crate) check: Check,
@@ -64,7 +64,7 @@ const NO_WINDOWS: &str = "agents run no containers for Windows";
 const NO_HOOKS: &str = "there are no hooks; run the command in the `entrypoint`";
 pub(crate) const NO_MODELS: &str = "Mesarch runs no models; run the model's server as a service";
 
-/// The first two rows choose the runtime, on which others depend. `deploy` is last, because it overrides
+/// The first row chooses the runtime, on which others depend. `deploy` is last, because it overrides
 /// `restart`.
 pub(crate) const SERVICE: &[Row] = &[
     Row::read("image", container::image),
@@ -170,7 +170,6 @@ const OVERLAPS: &[(&str, Overlap)] =
     &[("skip", Overlap::Skip), ("allow", Overlap::Allow), ("replace", Overlap::Replace)];
 
 const EXTENSION: &[Row] = &[
-    Row::read("runtime", container::runtime),
     Row::read("backoff_max", |field, draft| draft.service.backoff_max_ms = field.duration_ms()),
     Row::section("check", health::CHECK),
     Row::read("deadline", |field, draft| draft.update().deadline_ms = field.positive_duration_ms()),
@@ -203,7 +202,7 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
 
     let (mut command, entrypoint_words) = match runtime {
         Runtime::Docker => docker_command(&mut fields, &mut draft.docker.parameters),
-        Runtime::Command | Runtime::Runc => command(&mut fields, runtime),
+        Runtime::Command => (plain_command(&mut fields), 0),
     };
     command.environment = environment(&mut fields, &field.get("x-mesarch.secret_env"));
     let urls = draft.urls.into_iter();
@@ -253,32 +252,27 @@ pub(crate) fn program(words: &[String], runtime: Runtime) -> CommandInfo {
     CommandInfo { shell: Some(false), value: words.first().cloned(), arguments, ..CommandInfo::default() }
 }
 
-/// Returns the command, and the number of its first words that are from `entrypoint`.
-fn command(fields: &mut Mapping, runtime: Runtime) -> (CommandInfo, usize) {
-    let entrypoint = fields.take("entrypoint");
+/// Returns the command of a service without an image.
+fn plain_command(fields: &mut Mapping) -> CommandInfo {
+    fields.take("entrypoint").refuse("needs `image`; write the whole command in `command`");
     let command = fields.take("command");
-    if runtime == Runtime::Command {
-        entrypoint.refuse("needs `image`; write the whole command in `command`");
-        let build = fields.take("build");
-        build.refuse("Mesarch builds no images; push the image to a registry, and name it in `image`");
-        if !command.is_set() && !build.is_set() {
-            fields.field.error("needs `image` or `command`");
-        }
-        if !command.is_list() {
-            return (shell_command(command.text()), 0);
-        }
+    let build = fields.take("build");
+    build.refuse("Mesarch builds no images; push the image to a registry, and name it in `image`");
+    if !command.is_set() && !build.is_set() {
+        fields.field.error("needs `image` or `command`");
+    }
+    if !command.is_list() {
+        return shell_command(command.text());
     }
 
-    let mut words = entrypoint.words().unwrap_or_default();
-    let entrypoint_words = words.len();
-    words.extend(command.words().unwrap_or_default());
-    if words.first().map_or(runtime == Runtime::Command, String::is_empty) {
+    let words = command.words().unwrap_or_default();
+    if words.first().is_none_or(String::is_empty) {
         command.error("the program must not be empty");
     }
-    (program(&words, runtime), entrypoint_words)
+    program(&words, Runtime::Command)
 }
 
-/// Like [`command`], for Docker.
+/// Returns the command of a container, and the number of its first words that are from `entrypoint`.
 fn docker_command(fields: &mut Mapping, parameters: &mut Vec<Parameter>) -> (CommandInfo, usize) {
     let mut words = Vec::new();
     if let Some(entrypoint) = fields.take("entrypoint").words() {

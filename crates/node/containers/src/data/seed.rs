@@ -18,7 +18,7 @@ use mesarch_mesos_api::secrets::files;
 use mesarch_types::archive::{self, ARCHIVE_LABEL_PREFIX, Entry, Kind, UNPACKED_BYTES_MAX};
 
 use super::{
-    blocking_at, directory, named_volume, needs_docker,
+    blocking_at, named_volume, needs_docker,
     source::{AgentVolumes, Source, Store},
 };
 use crate::{
@@ -41,10 +41,6 @@ pub(crate) struct SeedOwner {
 }
 
 impl SeedOwner {
-    pub(crate) fn of_ids(ids: (u32, u32)) -> Self {
-        Self { ids, is_known: true }
-    }
-
     /// Parses the user of a Docker container, whose root has the ids `root` on the machine.
     pub(crate) fn of_docker(user: &str, root: (u32, u32)) -> Self {
         let (user, group) = user.split_once(':').unwrap_or((user, ""));
@@ -71,7 +67,7 @@ impl SeedOwner {
 
 /// Fills each volume of a task that has a seed and is new. Creates the missing ones, so it must follow
 /// [`super::prepare`]. Cancel-safe.
-pub(crate) async fn fill(container: &Container, store: Store, owner: SeedOwner) -> io::Result<()> {
+pub(crate) async fn fill(container: &Container, owner: SeedOwner) -> io::Result<()> {
     let volumes = AgentVolumes::new(container.run.settings.clone());
     let mut free_bytes = UNPACKED_BYTES_MAX;
     for (path, secret) in files(&container.task).collect::<Vec<_>>() {
@@ -93,16 +89,10 @@ pub(crate) async fn fill(container: &Container, store: Store, owner: SeedOwner) 
         if entries.first().is_none_or(|root| root.kind != Kind::Folder) {
             return Err(failed("its seed is not a folder".to_owned()));
         }
-        let source = Source::Named(store, volume.name.clone());
+        let source = Source::Named(Store::Docker, volume.name.clone());
         let mut content = volumes.content(&source).await?;
         if !content.exists {
-            match store {
-                Store::Docker => volumes.required_docker().await?.create(volume, None).await?,
-                Store::WorkDir => {
-                    blocking_at(&directory::of_volume(&volumes.settings, &volume.name), directory::create)
-                        .await?
-                }
-            }
+            volumes.required_docker().await?.create(volume, None).await?;
             content = volumes.content(&source).await?;
         }
         // With options, the content is a directory of the machine, whose parent is not part of the volume.
@@ -154,8 +144,12 @@ mod tests {
 
     fn fill_with(content: &Path, text: &str) {
         let program = Entry { path: "bin/run".to_owned(), kind: Kind::Program, data: text.into() };
-        fill_once(content, &[Entry::folder(""), Entry::folder("bin"), program], SeedOwner::of_ids((0, 0)))
-            .unwrap();
+        fill_once(
+            content,
+            &[Entry::folder(""), Entry::folder("bin"), program],
+            SeedOwner { ids: (0, 0), is_known: true },
+        )
+        .unwrap();
     }
 
     #[test]

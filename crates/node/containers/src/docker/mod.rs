@@ -55,7 +55,7 @@ use crate::{
         seed::{self, SeedOwner},
     },
     environment::NVIDIA_DEVICES,
-    image_check::{Arguments, ImageCheck},
+    image_check::ImageCheck,
     images::repository,
     last_digest::{ProvidedImage, provide_or_last},
     logins::with_advice,
@@ -365,7 +365,7 @@ async fn start(
 
     let user = request.user.clone().or_else(|| image_info.config.as_ref()?.user.clone()).unwrap_or_default();
     let owner = SeedOwner::of_docker(&user, options.confinement.root());
-    unless_killed(&mut signals, seed::fill(description, Store::Docker, owner)).await?;
+    unless_killed(&mut signals, seed::fill(description, owner)).await?;
 
     let connected = network::apply(&docker, &mut request, &options.name, task, settings);
     let private_network = unless_killed(&mut signals, connected).await?;
@@ -405,7 +405,7 @@ async fn start(
     let digests = if image_info.id == inspected.image { image_info.repo_digests } else { None };
     let image_digest = digest(&image, &digests.unwrap_or_default());
     let check = image_info.config.and_then(|config| config.healthcheck);
-    let image_check = check.and_then(|check| ImageCheck::new(&check, Arguments::AfterProgram)).map(Box::new);
+    let image_check = check.and_then(|check| ImageCheck::new(&check)).map(Box::new);
     let running = Running {
         image_digest,
         pull_failure,

@@ -43,10 +43,7 @@ use crate::{
     Container, Exec, ExecError, ExecMode, ObsoleteRecord, Properties, Removal, RunContainers, RunEnd,
     Running, Settings, Signals, Started,
     container::unless_killed,
-    data::{
-        self, Store, anonymous, named_volume, needs_docker,
-        seed::{self, SeedOwner},
-    },
+    data::{self, Store, anonymous, named_volume, needs_docker},
     files::delete_tree,
     gpu_count,
     init_shell::InitShell,
@@ -59,7 +56,6 @@ use crate::{
     process::ProcessId,
     process::{TaskProcesses, signal_tree},
     runtime::Runtime,
-    users,
     validation::{ContainerUse, refusal_of_launcher},
 };
 
@@ -128,7 +124,6 @@ impl Runtime for ImageRuntime {
         let ProvidedImage { image, pull_failure, .. } =
             unless_killed(&mut signals, provide(&container)).await?;
         let image_digest = image.digest.clone();
-        let image_check = image.check.clone().map(Box::new);
         let image_volumes =
             unless_killed(&mut signals, anonymous::with_earlier(&container, &image.config.volumes)).await?;
         let anonymous_volumes = anonymous_paths(&container, &image_volumes);
@@ -137,16 +132,6 @@ impl Runtime for ImageRuntime {
             data::prepare(&container, Store::WorkDir, &anonymous_volumes, &image_volumes),
         )
         .await?;
-        let filled = async {
-            let owner = container.blocking(|container| container.owner(None)).await?;
-            seed::fill(
-                &container,
-                Store::WorkDir,
-                SeedOwner::of_ids(owner.as_ref().map_or((0, 0), users::ids)),
-            )
-            .await
-        };
-        unless_killed(&mut signals, filled).await?;
         let anonymous = anonymous_volumes.clone();
         let started = TaskProcess::start(&container, &mut signals, move |container, owner| {
             find(container).create(&image, container, owner, &anonymous)
@@ -190,7 +175,6 @@ impl Runtime for ImageRuntime {
                     image_digest,
                     pull_failure,
                     anonymous_volumes,
-                    image_check,
                     ..Running::default()
                 };
                 Ok(watch.attach(Started { running, wait }))
@@ -218,9 +202,7 @@ impl Runtime for ImageRuntime {
 
     fn written_directories(&self, run: &RunContainers) -> Vec<PathBuf> {
         let entries = fs::read_dir(runc::containers(run)).into_iter().flatten().flatten();
-        entries
-            .flat_map(|container| ["upper", runc::ANONYMOUS].map(|name| container.path().join(name)))
-            .collect()
+        entries.map(|container| container.path().join("upper")).collect()
     }
 
     async fn remove(&self, run: &RunContainers, _: Option<&ContainerInfo>, end: RunEnd) -> Option<Removal> {

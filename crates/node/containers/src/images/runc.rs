@@ -14,7 +14,6 @@ use std::{
 
 use mesarch_mesos_api::secrets::is_file;
 use mesarch_proto::mesos::v1::CommandInfo;
-use mesarch_types::file_targets::MOUNT_LABEL_PREFIX;
 use nix::unistd::User;
 
 use super::{bundle, provisioner, store::UnpackedImage, text};
@@ -37,8 +36,6 @@ use crate::{
 const RUNC: &str = "runc";
 /// Directory with the state of `runc`.
 const STATE: &str = "state";
-/// Directory with the volumes that end with the container.
-pub(super) const ANONYMOUS: &str = "anonymous";
 /// File with the process id of the container's program, as soon as it runs.
 const PID: &str = "pid";
 /// File with the messages of `runc`.
@@ -111,10 +108,7 @@ impl RuncContainer {
                 let directory = directory::of_volume(&self.settings, &named.name);
                 volumes
                     .push(bundle::without_devices(bundle::volume(volume, &directory::content(&directory))));
-                let options = secret_files::path_label(task, MOUNT_LABEL_PREFIX, &volume.container_path);
-                if !options.unwrap_or_default().split(',').any(|option| option == "nocopy") {
-                    program.volume_inits.push(init(directory, bundle::target(volume)));
-                }
+                program.volume_inits.push(init(directory, bundle::target(volume)));
                 continue;
             }
             let source = match sandbox.source(volume).map_err(io::Error::other)? {
@@ -129,7 +123,7 @@ impl RuncContainer {
             };
             volumes.push(bundle::volume(volume, &source));
         }
-        for (target, directory) in self.anonymous_directories(container, anonymous)? {
+        for (target, directory) in self.anonymous_directories(container, anonymous) {
             volumes.push(bundle::without_devices(bundle::bind(
                 &directory::content(&directory),
                 &target,
@@ -150,26 +144,11 @@ impl RuncContainer {
     }
 
     /// The anonymous volumes that need a mount, each with its directory. A VOLUME of the image that no slot
-    /// keeps needs none, because the writable layer also ends with the container. Blocking.
-    fn anonymous_directories(
-        &self,
-        container: &Container,
-        paths: &[String],
-    ) -> io::Result<Vec<(String, PathBuf)>> {
-        let slot = anonymous::slot(container);
-        let declared = anonymous::declared(container);
-        let mut mounted = Vec::new();
-        for (number, path) in paths.iter().enumerate() {
-            if let Some(slot) = &slot {
-                mounted
-                    .push((path.clone(), directory::of_volume(&self.settings, &anonymous::name(slot, path))));
-            } else if declared.contains(path) {
-                let directory = self.directory.join(ANONYMOUS).join(number.to_string());
-                directory::create(&directory)?;
-                mounted.push((path.clone(), directory));
-            }
-        }
-        Ok(mounted)
+    /// keeps needs none, because the writable layer also ends with the container.
+    fn anonymous_directories(&self, container: &Container, paths: &[String]) -> Vec<(String, PathBuf)> {
+        let Some(slot) = anonymous::slot(container) else { return Vec::new() };
+        let directory_of = |path: &str| directory::of_volume(&self.settings, &anonymous::name(&slot, path));
+        paths.iter().map(|path| (path.clone(), directory_of(path))).collect()
     }
 
     /// The reason why the container has not started.

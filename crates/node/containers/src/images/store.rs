@@ -12,7 +12,6 @@ use std::{
     time::Duration,
 };
 
-use bollard::models::HealthConfig;
 use mesarch_types::text::reports_full_disk;
 use ring::digest::SHA256;
 use rustix::{
@@ -35,7 +34,6 @@ use crate::{
     downloads::DownloadSettings,
     environment::PATH,
     files::delete_tree,
-    image_check::{Arguments, ImageCheck},
     logins::{Login, Logins},
     oom_score,
 };
@@ -46,9 +44,6 @@ const LOCK_PAUSE: Duration = Duration::from_millis(50);
 /// File of an image with its digest in the registry. The copy has another digest, because `skopeo` converts
 /// the manifest.
 const DIGEST: &str = "digest";
-/// File of an image with its original configuration. The conversion drops the HEALTHCHECK, which OCI does not
-/// define.
-const ORIGINAL_CONFIG: &str = "config";
 /// Directory with the stores of teams.
 const TEAMS: &str = "teams";
 
@@ -72,7 +67,6 @@ pub(crate) struct UnpackedImage {
     pub(super) layers: Vec<PathBuf>,
     /// The content of [`DIGEST`]. An image from an archive has none.
     pub(super) digest: Option<String>,
-    pub(super) check: Option<ImageCheck>,
     /// Lock that keeps the layers until a container uses them.
     _in_use: Arc<File>,
 }
@@ -90,7 +84,6 @@ pub(crate) struct ImageConfig {
     pub(super) working_dir: Option<String>,
     #[serde(deserialize_with = "keys")]
     pub(super) volumes: Vec<String>,
-    pub(super) healthcheck: Option<HealthConfig>,
 }
 
 /// Reads the keys of an object that may be null.
@@ -202,7 +195,6 @@ impl ImageStore {
             config: config.config.unwrap_or_default(),
             layers,
             digest: self.digest(name),
-            check: image_check(&place),
             _in_use: in_use,
         })
     }
@@ -252,9 +244,6 @@ impl ImageStore {
             let source = format!("docker-archive:{}", link.display());
             skopeo.arg(&source).arg(to);
             finish(skopeo).await?;
-            let mut inspect = program("skopeo");
-            inspect.args(["inspect", "--raw", "--config", &source]);
-            fs::write(fresh.join(ORIGINAL_CONFIG), finish(inspect).await?)?;
         } else {
             let DownloadSettings { stall_timeout, insecure_registries, variables } = &self.downloads;
             let address = Address::new(name, self.registry.as_deref(), insecure_registries);
@@ -269,8 +258,6 @@ impl ImageStore {
             let source = format!("{}@{digest}", repository(&address.url));
             skopeo.arg(&source).arg(to).envs(variables);
             finish_unless_stalled(skopeo, &fresh, *stall_timeout).await?;
-            let config = self.inspect(&address, login.as_ref(), &["--config", &source], &fresh).await?;
-            fs::write(fresh.join(ORIGINAL_CONFIG), config)?;
             fs::write(fresh.join(DIGEST), &digest)?;
 
             // A failed rollout returns to the image that the tag had before.
@@ -368,13 +355,6 @@ impl ImageStore {
         };
         Locks([in_use.clone(), Arc::new(lock)]).hold_during(finish).await
     }
-}
-
-/// Reads the HEALTHCHECK of the image in this directory. Images of Docker's oldest format have no
-/// configuration file.
-fn image_check(place: &Path) -> Option<ImageCheck> {
-    let original: ConfigFile = read(&place.join(ORIGINAL_CONFIG)).ok()?;
-    ImageCheck::new(&original.config?.healthcheck?, Arguments::WithProgram)
 }
 
 /// The shared lock of the store, and the exclusive lock of one image or layer.

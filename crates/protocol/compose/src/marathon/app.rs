@@ -104,14 +104,7 @@ impl App<'_, '_> {
             None if words.is_empty() && cmd.is_empty() && self.runtime == Runtime::Command => {
                 self.fields.field.error("needs `cmd`, `args` or `container.docker.image`");
             }
-            None => {
-                if self.runtime == Runtime::Runc && !words.is_empty() {
-                    args.note(
-                        "`command` also replaces the ENTRYPOINT of the image; repeat that in `entrypoint`",
-                    );
-                }
-                self.service["command"] = words.into();
-            }
+            None => self.service["command"] = words.into(),
         }
     }
 

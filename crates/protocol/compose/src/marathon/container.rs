@@ -17,31 +17,29 @@ impl<'a> App<'a, '_> {
         let is_mesos = engine.choice(&["DOCKER", "MESOS"]) == Some("MESOS");
         let image = if docker.field.is_set() { docker.require("image") } else { None };
         self.network(&container, &docker, image.is_some());
-        self.runtime = match image {
-            None => Runtime::Command,
-            Some(_) if is_mesos && !self.is_on_bridge => Runtime::Runc,
-            Some(_) => Runtime::Docker,
-        };
+        self.runtime = if image.is_some() { Runtime::Docker } else { Runtime::Command };
         self.service["image"] = image.into();
         self.service["pull_policy"] = docker.take("forcePullImage").is_true().then_some("always").into();
-        if self.runtime == Runtime::Runc {
-            self.service["x-mesarch"]["runtime"] = "runc".into();
-        }
         self.volumes(&container.take("volumes").items());
+        if self.runtime == Runtime::Command {
+            return;
+        }
+
+        self.service["network_mode"] = (!self.is_on_bridge).then_some("host").into();
         let privileged = docker.take("privileged");
         let parameters = docker.take("parameters");
-        if self.runtime != Runtime::Docker {
+        if is_mesos {
+            engine.note(
+                "the service runs in Docker, as the USER of its image; its agents need a Docker Engine",
+            );
             if privileged.is_true() {
-                privileged.dropped("it needs Docker")
+                privileged.dropped("it had no effect with the type MESOS")
             } else {
                 privileged.omit()
             }
-            return parameters.dropped("they need Docker");
+            return parameters.dropped("they had no effect with the type MESOS");
         }
-        if is_mesos {
-            engine.note("the service runs in Docker, because only Docker has a bridge");
-        }
-        self.service["network_mode"] = (!self.is_on_bridge).then_some("host").into();
+
         self.service["privileged"] = privileged.is_true().then_some(true).into();
         for item in parameters.items() {
             let fields = item.object();

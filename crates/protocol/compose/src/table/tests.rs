@@ -106,7 +106,6 @@ const CASES: &str = "
     x-mesarch.overlap: allow in x-mesarch: { schedule: s, @ } => overlap: Allow
     x-mesarch.replace_after: 7s => replace_after_ms: 7000
     x-mesarch.replace_unhealthy_after: 7s => replace_unhealthy_after_ms: 7000
-    x-mesarch.runtime: runc => mesos: MesosInfo
     x-mesarch.schedule: nightly => schedule: nightly
     x-mesarch.secret_env: { A: stored } => name: stored
     x-mesarch.shutdown_delay: 7s => shutdown_delay_ms: 7000

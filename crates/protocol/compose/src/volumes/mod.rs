@@ -19,7 +19,7 @@ use mesarch_types::file_targets::{self, FILES_BYTES_MAX, MOUNT_LABEL_PREFIX};
 pub(crate) use self::declarations::Declarations;
 use self::item::{Item, Kind, octal_mode};
 use self::local::{BRING_DATA, FileCopy, LocalSource};
-use crate::container::{NEEDS_DOCKER, Runtime};
+use crate::container::Runtime;
 use crate::field::{Field, Mapping};
 use crate::table::Row;
 
@@ -267,7 +267,7 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
     let access = |options| Access { is_read_only: item.is_read_only, options };
     let mount = match (item.kind(), &item.source) {
         (Kind::Tmpfs, _) if runtime != Runtime::Docker => {
-            return field.fail(format!("a tmpfs {NEEDS_DOCKER}"));
+            return field.fail("a tmpfs needs `image`");
         }
         (Kind::Tmpfs, _) => {
             let mut options = item.tmpfs_options.clone();
@@ -278,9 +278,6 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
         (_, None) => Mount::Anonymous,
         (Kind::Volume, Some(key)) => {
             let (volume, is_external) = declarations.volume(key, field)?;
-            if runtime == Runtime::Runc && (volume.driver.is_some() || volume.driver_options.is_some()) {
-                return field.fail(format!("a volume with `driver` or `driver_opts` {NEEDS_DOCKER}"));
-            }
             let options = if item.options.contains(&"nocopy") { vec!["nocopy"] } else { Vec::new() };
             Mount::Named { volume, is_external, seed: None, access: access(options) }
         }
@@ -320,7 +317,7 @@ fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Opt
     }
     let options: Vec<_> = item.options.iter().copied().filter(|option| *option != "nocopy").collect();
     if let Some(option) = options.first().filter(|_| runtime != Runtime::Docker) {
-        return field.fail(format!("the option {option} {NEEDS_DOCKER}"));
+        return field.fail(format!("the option {option} needs `image`"));
     }
     if path.ends_with("/docker.sock") {
         field.remark(

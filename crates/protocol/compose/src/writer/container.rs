@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use mesarch_proto::mesos::v1::container_info::{DockerInfo, docker_info::Network};
-use mesarch_proto::mesos::v1::{ContainerInfo, Image, Parameter};
+use mesarch_proto::mesos::v1::{ContainerInfo, Parameter};
 use serde_json::{Value, json};
 
 use super::{Draft, yaml};
@@ -73,24 +73,11 @@ impl Draft<'_> {
         container.r#type = ContainerInfo::default().r#type;
         let found = if let Some(docker) = container.docker.take() {
             (Runtime::Docker, self.docker(docker))
-        } else if let Some(image) = container.mesos.take().and_then(|mesos| mesos.image) {
-            self.image(image);
-            (Runtime::Runc, None)
         } else {
             (Runtime::Command, None)
         };
         self.rest("container", &container);
         found
-    }
-
-    fn image(&mut self, mut image: Image) {
-        image.r#type = Image::default().r#type;
-        let mut docker = image.docker.take().unwrap_or_default();
-        self.set("image", take(&mut docker.name));
-        self.set("x-mesarch.runtime", "runc");
-        self.set("pull_policy", (image.cached.take() == Some(false)).then_some("always"));
-        self.rest("image", &image);
-        self.rest("image.docker", &docker);
     }
 
     fn docker(&mut self, mut docker: DockerInfo) -> Option<String> {

@@ -218,7 +218,7 @@ fn invalid_fields_of_containers_are_refused() {
         x-mesarch: { timeout: 1s } => only a job
         x-mesarch: { schedule: x, start_within: 8d } => 7 days
         x-mesarch: { schedule: x }, restart: always => a job ends
-        x-mesarch: { runtime: runc }, user: u => runtime docker
+        x-mesarch: { runtime: runc } => x-mesarch.runtime
         x-mesarch: { replace_after: false } => never, or a duration
         x-mesarch: { replace_after: 367d } => 366 days
         restart: often => expected no
@@ -272,7 +272,6 @@ fn plain_commands_refuse_the_fields_of_containers() {
         "volumes: [{ type: tmpfs, target: /t }]",
         "volumes: ['/srv:/srv:rslave']",
         "volumes: ['./data:data']",
-        "x-mesarch: { runtime: runc }",
         "configs: [{ source: c, target: /c }]",
     ] {
         assert_refused(&service(&format!("command: c, {fields}")), &[], "`image`");
@@ -467,14 +466,12 @@ fn named_volumes(task: &TaskInfo) -> Vec<&DockerVolume> {
 
 #[test]
 fn anonymous_volumes_become_labels() {
-    for runtime in ["docker", "runc"] {
-        let volumes = "[/b, { type: volume, target: /a }, { target: /c }]";
-        let task = task(&format!("image: i, volumes: {volumes}, x-mesarch: {{ runtime: {runtime} }}"), &[]);
-        let labels = task.labels.unwrap().labels;
-        assert!(labels.iter().all(|label| label.key == ANONYMOUS_VOLUME_LABEL), "{labels:?}");
-        assert_eq!(labels.iter().map(|label| label.value()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
-        assert!(task.container.unwrap().volumes.is_empty());
-    }
+    let volumes = "[/b, { type: volume, target: /a }, { target: /c }]";
+    let task = task(&format!("image: i, volumes: {volumes}"), &[]);
+    let labels = task.labels.unwrap().labels;
+    assert!(labels.iter().all(|label| label.key == ANONYMOUS_VOLUME_LABEL), "{labels:?}");
+    assert_eq!(labels.iter().map(|label| label.value()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
+    assert!(task.container.unwrap().volumes.is_empty());
 }
 
 #[test]
@@ -501,20 +498,13 @@ fn a_missing_or_empty_folder_becomes_a_named_volume() {
 }
 
 #[test]
-fn driver_options_are_passed_on_and_need_docker() {
-    let file = |runtime: &str, volume: &str| {
-        let fields = format!("image: i, volumes: ['v:/v'], x-mesarch: {{ runtime: {runtime} }}");
-        format!("services: {{ a: {{ {fields} }} }}\nvolumes: {{ v: {{ {volume} }} }}")
-    };
+fn driver_options_are_passed_on() {
     let nfs = "driver_opts: { type: nfs, o: 'addr=nas,rw', device: ':/export' }";
-    let task = read_with(&file("docker", nfs), &[]).unwrap().definition.services.remove(0).task.unwrap();
+    let file = format!("services: {{ a: {{ image: i, volumes: ['v:/v'] }} }}\nvolumes: {{ v: {{ {nfs} }} }}");
+    let task = read_with(&file, &[]).unwrap().definition.services.remove(0).task.unwrap();
     let options = &named_volumes(&task)[0].driver_options.as_ref().unwrap().parameter;
     let options: Vec<_> = options.iter().map(|option| format!("{}={}", option.key, option.value)).collect();
     assert_eq!(options, ["device=:/export", "o=addr=nas,rw", "type=nfs"]);
-    read_with(&file("runc", "driver: local"), &[]).unwrap();
-    for volume in [nfs, "driver: plugin"] {
-        assert_refused(&file("runc", volume), &[], "runtime docker");
-    }
 }
 
 #[test]

@@ -138,7 +138,7 @@ fn fields_are_converted() {
         "ports": [0, 0], "healthChecks": [{"protocol": "TCP", "portIndex": 1}] => check: port: 8001 tcp: true
         "portDefinitions": [{"port": 53, "protocol": "udp"}], "requirePorts": true => - target: 53 published: 53 protocol: udp mode: host
         "container": {IMAGE} => network_mode: host
-        "container": {"type": "MESOS", IMAGE} => runtime: runc
+        "container": {"type": "MESOS", IMAGE} => network_mode: host
         ON_BRIDGE, "container": {IMAGE, "portMappings": [{"containerPort": 53, "protocol": "udp,tcp"}, {}]} => - 53 - 0 - "53/udp"
         ON_BRIDGE, "container": {IMAGE}, "healthChecks": [{"port": 81}] => check: http: / port: 81
         "healthChecks": [{"protocol": "COMMAND", "command": {"value": "ping $HOST"}}] => test: export HOST=$$MESARCH_HOST; ping $$HOST
@@ -218,6 +218,7 @@ fn special_characters_survive() {
 fn losses_are_named() {
     let table = r#"
         "colour": 1 => /a: colour: dropped
+        "container": {"type": "MESOS", IMAGE} => /a: container.type: the service runs in Docker
         "container": {"docker": {"image": "i", "colour": 1}} => /a: container.docker.colour: dropped
         "healthChecks": [{"colour": 1}] => /a: healthChecks[0].colour: dropped
         "healthChecks": [{}, {}] => /a: healthChecks[1]: dropped

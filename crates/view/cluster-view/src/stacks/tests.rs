@@ -104,7 +104,7 @@ services:
     entrypoint: [bin/tool]
     command: [migrate]
     deploy: { mode: replicated-job }
-    x-mesarch: { runtime: runc, timeout: 10m }
+    x-mesarch: { timeout: 10m }
   report:
     command: echo $$MESARCH_SLOT
     configs: [page]
