@@ -83,6 +83,12 @@ add_teams() {
   mesarch user add bob --team blog --config >"$work/bob.toml"
 }
 
+# allow_agent_network TEAM...: lets these teams run plain commands.
+allow_agent_network() {
+  local team
+  for team in "$@"; do mesarch team add "$team" --agent-network; done
+}
+
 # alice ARGUMENT...: runs `mesarch` as the member of shop.
 alice() { MESARCH_CONFIG=$work/alice.toml mesarch "$@"; }
 

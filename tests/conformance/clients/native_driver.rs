@@ -44,7 +44,7 @@ async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
     let variables = std::fs::read_to_string(dir.join("driver.env"))?;
     command.envs(variables.lines().filter_map(|line| line.split_once('=')));
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    administer(cluster, &["team", "add", "shop", "--unix-user", "nobody"]).await?;
+    administer(cluster, &["team", "add", "shop", "--agent-network", "--unix-user", "nobody"]).await?;
     let token = administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?;
     command.args(["nobody", "shop", "alice", &token]);
     Ok(())

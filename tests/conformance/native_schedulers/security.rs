@@ -18,7 +18,7 @@ use crate::e2e::security::administer;
 /// Starts a cluster with the team `shop`. Returns the token of its member Alice.
 async fn start(flags: &[&str]) -> Result<(Cluster, String)> {
     let cluster = Cluster::start(1, 0, Settings { secure: true, ..native(flags) }).await?;
-    administer(&cluster, &["team", "add", "shop"]).await?;
+    administer(&cluster, &["team", "add", "shop", "--agent-network"]).await?;
     let token = administer(&cluster, &["user", "add", "alice", "--team", "shop"]).await?;
     Ok((cluster, token))
 }

@@ -121,7 +121,7 @@ pub(crate) async fn a_member_follows_the_page_with_docker(socket_flag: String) -
         Settings { agent_flags: vec![socket_flag], node_flags: separate_ports(32_100), ..secure() },
     )
     .await?;
-    administer(&cluster, &["team", "add", "shop", "--limit", "cpus:1;mem:1G"]).await?;
+    administer(&cluster, &["team", "add", "shop", "--agent-network", "--limit", "cpus:1;mem:1G"]).await?;
     let alice = administer(&cluster, &["user", "add", "alice", "--team=shop"]).await?;
     let replacements = [
         (

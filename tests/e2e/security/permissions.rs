@@ -106,7 +106,7 @@ impl Matrix {
             tokens.insert(user.clone(), administer(&cluster, &["user", "add", &user]).await?);
         }
         tokens.insert("root".to_owned(), administer(&cluster, &["user", "add", "root", "--admin"]).await?);
-        administer(&cluster, &["team", "add", "others"]).await?;
+        administer(&cluster, &["team", "add", "others", "--agent-network"]).await?;
         tokens.insert(
             OUTSIDER.to_owned(),
             administer(&cluster, &["user", "add", OUTSIDER, "--team", "others"]).await?,

@@ -24,8 +24,8 @@ impl Teams {
     async fn start() -> Result<Self> {
         let cluster = Cluster::start(1, 1, secure()).await?;
         std::fs::set_permissions(cluster.dir(), PermissionsExt::from_mode(0o755))?;
-        administer(&cluster, &["team", "add", "shop", "--limit", "cpus:1;mem:1G"]).await?;
-        administer(&cluster, &["team", "add", "blog"]).await?;
+        administer(&cluster, &["team", "add", "shop", "--agent-network", "--limit", "cpus:1;mem:1G"]).await?;
+        administer(&cluster, &["team", "add", "blog", "--agent-network"]).await?;
         let alice = administer(&cluster, &["user", "add", "alice", "--team", "shop"]).await?;
         let bob = administer(&cluster, &["user", "add", "bob", "--team", "blog"]).await?;
         Ok(Self { cluster, alice, bob })
@@ -234,7 +234,7 @@ async fn removed_names() -> Result<()> {
     std::fs::write(&file, "ann secret")?;
     let import = format!("user import {}", file.display());
     for (command, is_allowed) in [
-        ("team add shop --unix-user=www", true),
+        ("team add shop --unix-user=www --agent-network", true),
         ("user add ann --team=shop", true),
         ("team remove shop --yes", true),
         ("user remove ann", true),
@@ -262,8 +262,8 @@ async fn nobody_inherits_from_a_removed_team_or_user_by_accident() {
 
 async fn hostile_file() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
-    administer(&cluster, &["team", "add", "shop"]).await?;
-    administer(&cluster, &["team", "add", "blog"]).await?;
+    administer(&cluster, &["team", "add", "shop", "--agent-network"]).await?;
+    administer(&cluster, &["team", "add", "blog", "--agent-network"]).await?;
     administer_with(&cluster, &["secret", "set", "shop/db"], "swordfish").await?;
     let token = administer(&cluster, &["user", "add", "ann", "--admin"]).await?;
     let project = cluster.dir().canonicalize()?.join("project");

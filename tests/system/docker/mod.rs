@@ -209,7 +209,7 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     let agent_flags = vec![engine.daemon.agent_flag()];
     let cluster = Cluster::start(1, 1, Settings { agent_flags, ..secure() }).await?;
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    administer(&cluster, &["team", "add", "shop"]).await?;
+    administer(&cluster, &["team", "add", "shop", "--agent-network"]).await?;
     let alice = administer(&cluster, &["user", "add", "alice", "--team=shop"]).await?;
     engine.docker(&["create", "--name=template", "box"])?;
     engine.docker(&["commit", r#"--change=ENTRYPOINT ["/bin/sh", "-c"]"#, "template", "shell"])?;

@@ -49,7 +49,7 @@ struct Member<'a> {
 
 impl<'a> Member<'a> {
     async fn of_new_team(cluster: &'a Cluster, team: &str, user: &str) -> Result<Self> {
-        administer(cluster, &["team", "add", team]).await?;
+        administer(cluster, &["team", "add", team, "--agent-network"]).await?;
         let token = administer(cluster, &["user", "add", user, "--team", team]).await?;
         Ok(Self { cluster, token })
     }

@@ -131,6 +131,7 @@ start_node1() {
 }
 
 deploy_each_kind_of_port() {
+  allow_agent_network shop blog
   deploy alice shop >shop.log 2>&1 <<END
   db: { $server, ports: [8000], x-mesarch: { discovery: true } }
   web: { $server, ports: ["8080:8000"] }
@@ -232,6 +233,7 @@ case_strangers_and_other_teams_reach_only_published_ports() {
 
 case_a_team_steals_no_connection_by_simultaneous_open_or_syn_cookies() {
   set_up
+  allow_agent_network shop blog
   deploy alice shop <<END
   signup: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8082:8000"], $(on node2) }
   picky: { command: '$plain 127.0.0.1:31951', ports: [{ target: 31951, published: 31951, mode: host }], $(on node2) }
@@ -270,6 +272,24 @@ END
     done
   done
   for port in 9001 31950; do kill_server "flood$port"; done
+}
+
+case_a_team_needs_a_permission_for_the_network_of_the_agent() {
+  set_up
+  spawn private a2 busybox httpd -f -p 127.0.0.1:9000 -h root/www
+  reaches a2 127.0.0.1:9000
+  read_loopback=(bob run --quiet -- busybox wget -q -O - http://127.0.0.1:9000)
+  refusal='team add blog --agent-network'
+
+  : A team neither reads a port on loopback nor takes that of the forwarder.
+  fails_with "$refusal" "${read_loopback[@]}"
+  fails_with "$refusal" deploy bob blog <<<"  squatter: { command: '$plain 5053', $(on node2) }"
+
+  : The permission trusts the team, until it is taken back.
+  allow_agent_network blog
+  prints 'a page' "${read_loopback[@]}"
+  mesarch team add blog --agent-network=false
+  fails_with "$refusal" "${read_loopback[@]}"
 }
 
 check_names_of_stacks() {
@@ -376,6 +396,7 @@ case_an_agent_restores_its_packet_rules_or_reports_that_it_cannot() {
   set_up
   start_node1
   deploy alice shop <<<"  web: { $server, ports: ['8080:8000'] }"
+  allow_agent_network blog
   deploy bob blog <<<"  near: { command: sleep 900, $(on node1) }"
   reaches blog_near 10.0.0.1
   eventually sees_client 203.0.113.12:8080

@@ -107,7 +107,7 @@ daily_work() {
   prints 'reachability *4 machines answered' desk doctor --master 192.0.2.1:6000
   prints '^hello' desk run --quiet --master 192.0.2.1:6000 echo hello
 
-  desk team add shop
+  desk team add shop --agent-network
   desk user add "$1" --team shop --config >user.toml
   config=user.toml prints '^hello' desk run --quiet echo hello
   config=user.toml prints "^User: *$1$" desk whoami
@@ -220,7 +220,7 @@ case_an_agent_and_its_output_follow_the_leader_through_a_load_balancer() {
 
 case_concurrent_changes_are_kept_and_likely_mistakes_are_named() {
   set_up
-  mesarch team add shop
+  mesarch team add shop --agent-network
 
   : Concurrent changes of the schedule are all kept.
   editors=()

@@ -37,7 +37,7 @@ set_up() {
   cp -r "$repository/ops/examples" .
   mesarch ca show >examples/traefik/ca.pem
   token=$(mesarch user add traefik --metrics-only)
-  mesarch team add blog
+  mesarch team add blog --agent-network
   mesarch user add bob --team blog --config >bob.toml
 }
 

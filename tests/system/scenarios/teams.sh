@@ -32,6 +32,7 @@ set_up() {
   use_engine 1
   with_join_token start_agent 1
   add_teams
+  allow_agent_network shop blog
   await_agents 1
 }
 

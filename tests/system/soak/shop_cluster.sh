@@ -146,7 +146,7 @@ start_cluster() {
 add_users() {
   eventually test -s issuer
   issuer=$(<issuer)
-  mesarch team add shop --publish
+  mesarch team add shop --publish --agent-network
   mesarch issuer add ci "$issuer/ci" --audience=mesarch-prod --provider-ca=ca.pem --ttl=5m
   mesarch issuer rule add ci project_path=acme/shop --team=shop
   openssl rand -hex 16 | mesarch secret set shop/password -

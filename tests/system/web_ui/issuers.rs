@@ -164,7 +164,7 @@ async fn check_hanging_provider(company: &Company, token: &str) -> Result<()> {
             company.tell_provider("hanging").await.ok().filter(|count| count != "0")
         })
         .await?;
-        administer(&company.cluster, &["team", "add", "blog"]).await?;
+        administer(&company.cluster, &["team", "add", "blog", "--agent-network"]).await?;
         company.accepts(token).await
     };
     let (slow, is_accepted) = tokio::try_join!(run_as(&company.cluster, None, &arguments), other_work)?;

@@ -96,6 +96,13 @@ pub fn is_privileged(task: &TaskInfo) -> bool {
     !privileges(task, team::of_task(task)).is_empty()
 }
 
+/// Returns true if a task runs on the network of its agent. Only Docker gives a task a network of its own,
+/// and only without an executor of the framework.
+pub fn uses_agent_network(task: &TaskInfo) -> bool {
+    let docker = task.container.as_ref().and_then(|container| container.docker.as_ref());
+    task.executor.is_some() || docker.is_none_or(|docker| docker.network() == Network::Host)
+}
+
 /// Returns true for a Docker container of a team without privileges. The agent must confine it.
 pub fn is_confined(task: &TaskInfo) -> bool {
     task.container.as_ref().is_some_and(|container| container.docker.is_some()) && !is_privileged(task)

@@ -26,6 +26,9 @@ pub struct Team {
     /// True if members may publish ports, and set labels for Traefik.
     #[cbor(n(2), default, skip_if = "crate::cbor::is_default")]
     pub may_publish: bool,
+    /// True if members may run tasks on the network of an agent, with which the team is then trusted.
+    #[cbor(n(3), default, skip_if = "crate::cbor::is_default")]
+    pub may_use_agent_network: bool,
 }
 
 /// Access to the whole cluster for a user who changes nothing.

@@ -86,7 +86,7 @@ async fn administer_json(cluster: &Cluster, arguments: &[&str]) -> Result<Vec<Va
 
 /// Starts a task of the team `shop`. Returns the index of its agent, and its entry in `/containers`.
 async fn start_task(cluster: &Cluster) -> Result<(usize, Value)> {
-    administer(cluster, &["team", "add", "shop"]).await?;
+    administer(cluster, &["team", "add", "shop", "--agent-network"]).await?;
     let owner = administer(cluster, &["user", "add", "owner", "--team=shop"]).await?;
     let name = format!("--name={TASK}");
     let script = format!("echo {OUTPUT}; exec sleep 600");

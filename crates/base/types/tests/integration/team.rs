@@ -6,8 +6,12 @@ use mesarch_types::{
 };
 
 fn rights(teams: &[&str]) -> Rights {
-    let team =
-        |name: &&str| Team { name: (*name).to_owned(), unix_user: format!("u-{name}"), may_publish: false };
+    let team = |name: &&str| Team {
+        name: (*name).to_owned(),
+        unix_user: format!("u-{name}"),
+        may_publish: false,
+        may_use_agent_network: false,
+    };
     Rights { teams: teams.iter().map(team).collect(), read_access: None }
 }
 

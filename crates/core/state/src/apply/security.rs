@@ -98,6 +98,10 @@ impl ApplyContext<'_> {
                 security.add_team(name, unix_user)?;
             }
             SecurityChange::AddInheritingTeam { name, unix_user } => security.add_team(name, unix_user)?,
+            SecurityChange::SetAgentNetwork(name, is_allowed) => {
+                let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
+                Arc::make_mut(team).may_use_agent_network = is_allowed;
+            }
             SecurityChange::SetPublishing(name, may_publish) => {
                 let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
                 Arc::make_mut(team).may_publish = may_publish;
@@ -330,7 +334,10 @@ impl Security {
             return Err(SecurityError::UnixUserTaken(other.name.clone()));
         }
 
-        self.teams.insert(name.clone(), Arc::new(Team { name, unix_user, may_publish: false }));
+        self.teams.insert(
+            name.clone(),
+            Arc::new(Team { name, unix_user, may_publish: false, may_use_agent_network: false }),
+        );
         check_count("teams", self.teams.len(), TEAMS_MAX)
     }
 

@@ -203,6 +203,9 @@ pub enum SecurityChange {
     /// Removes the expired tokens of the users of issuers, and those users who have no other.
     #[n(28)]
     PruneSignIns,
+    /// Allows or forbids a team to run tasks on the network of an agent.
+    #[n(29)]
+    SetAgentNetwork(#[n(0)] String, #[n(1)] bool),
 }
 
 /// See [`Command::Audited`].

@@ -127,7 +127,12 @@ fn a_hidden_framework_stays_hidden_if_some_tasks_are_hidden_too() {
 fn a_team_sees_its_role_whatever_the_unix_user() {
     let state = world().state;
     let seen_by = |name: &str| {
-        let teams = vec![Team { name: name.to_owned(), unix_user: "user".to_owned(), may_publish: false }];
+        let teams = vec![Team {
+            name: name.to_owned(),
+            unix_user: "user".to_owned(),
+            may_publish: false,
+            may_use_agent_network: false,
+        }];
         content(
             &Viewer(&Acls::default().permissions_with(None, Rights { teams, read_access: None }))
                 .restrict(&state),

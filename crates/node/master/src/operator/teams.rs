@@ -18,6 +18,7 @@ impl Operator<'_> {
         name: String,
         unix_user: Option<String>,
         may_publish: Option<bool>,
+        may_use_agent_network: Option<bool>,
         inherits_removed_team: bool,
     ) -> Result<pb::Team, ApiError> {
         self.require_admin_and_get_ca()?;
@@ -34,6 +35,9 @@ impl Operator<'_> {
         self.commit_security_change(change).await?;
         if let Some(may_publish) = may_publish {
             self.commit_security_change(SecurityChange::SetPublishing(name.clone(), may_publish)).await?;
+        }
+        if let Some(is_allowed) = may_use_agent_network {
+            self.commit_security_change(SecurityChange::SetAgentNetwork(name.clone(), is_allowed)).await?;
         }
 
         let removed = || ApiError::Conflict("another request has removed the team meanwhile".to_owned());
@@ -82,6 +86,7 @@ fn describe(security: &Security, only: Option<&str>) -> Vec<pb::Team> {
             name: team.name.clone(),
             unix_user: team.unix_user.clone(),
             may_publish: Some(team.may_publish),
+            may_use_agent_network: Some(team.may_use_agent_network),
             members: members.iter().map(|name| (*name).to_owned()).collect(),
             warnings: team.conflicts(&acls, members, is_outsider),
             inherits: false,

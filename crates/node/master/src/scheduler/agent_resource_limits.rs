@@ -148,6 +148,7 @@ mod tests {
             name: format!("r{number}"),
             unix_user: String::new(),
             may_publish: false,
+            may_use_agent_network: false,
         };
         let check = |teams: usize, count, label_bytes| {
             let rights = Rights { teams: (0..teams).map(team).collect(), read_access: None };

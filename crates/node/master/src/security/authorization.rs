@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use http::HeaderValue;
 use mesarch_http_server::{Caller, CallerKind};
 use mesarch_mesos_api::{
-    privileges::privileges,
+    privileges::{privileges, uses_agent_network},
     scheduler::InvalidCall,
     secrets::{commands, containers, secrets},
 };
@@ -65,6 +65,12 @@ pub(crate) enum Forbidden {
          administrator grants it with `mesarch team add TEAM --publish`. Labels with traefik.enable=false need none"
     )]
     Publishing(Role),
+    #[error(
+        "Not authorized: the team {0} may not use the agent's network, which plain commands, Spark and MPI need. Use a \
+         Docker container with its own network, or ask an administrator for `mesarch team add {0} --agent-network`, \
+         which trusts the team with all ports on that network"
+    )]
+    AgentNetwork(String),
     #[error("external_links: there is no service {0}, or you may not change its stack")]
     Link(String),
     #[error("Not authorized: external networks need the permission manage_stacks for {0}")]
@@ -459,6 +465,13 @@ pub(crate) fn check_task(
     if has_compose_label(task) && !permissions.allows(Action::RunPrivileged, None) {
         let fields = format!("labels that begin with {COMPOSE_LABEL_PREFIX}");
         return Err(Forbidden::Privileges { fields, has_host_data: false });
+    }
+    if let Some(team) = team
+        && uses_agent_network(task)
+        && !team.may_use_agent_network
+        && !permissions.allows(Action::RunPrivileged, None)
+    {
+        return Err(Forbidden::AgentNetwork(team.name.clone()));
     }
     // The leader adds this label after the check. A client that writes it names a further image.
     let last_digest =

@@ -200,7 +200,12 @@ mod tests {
         let ring = KeyRing::generate();
         let mut security = Security::default();
         for name in ["shop", "blog"] {
-            let team = Team { name: name.to_owned(), unix_user: "7".to_owned(), may_publish: false };
+            let team = Team {
+                name: name.to_owned(),
+                unix_user: "7".to_owned(),
+                may_publish: false,
+                may_use_agent_network: false,
+            };
             security.teams.insert(name.to_owned(), Arc::new(team));
         }
         let name = "shop/registry/reg.io_5000";

@@ -202,7 +202,12 @@ async fn rights_of(target: &Target, user: &User) -> Result<Rights> {
     };
     Ok(Rights {
         teams: teams
-            .map(|team| Team { may_publish: team.may_publish(), name: team.name, unix_user: team.unix_user })
+            .map(|team| Team {
+                may_publish: team.may_publish(),
+                may_use_agent_network: team.may_use_agent_network(),
+                name: team.name,
+                unix_user: team.unix_user,
+            })
             .collect(),
         read_access,
     })

@@ -19,6 +19,7 @@ Examples:
   mesarch user add alice --team shop --config >alice.toml
   mesarch team join shop bob                  adds an existing user
   mesarch team add shop --publish             lets its stacks publish ports
+  mesarch team add shop --agent-network       lets it run commands without Docker
   mesarch team list
 
 Members run, see, read, enter and stop everything in the role with the name of the team, and in the roles below it. They manage
@@ -53,6 +54,11 @@ enum Action {
         /// deploys
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
         publish: Option<bool>,
+        /// Lets members run tasks on the agent's network, as plain commands, Spark and MPI need. The team is
+        /// then trusted with that network: it reaches all ports there, and can take free ones;
+        /// --agent-network=false takes that back for later launches and deploys
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
+        agent_network: Option<bool>,
         /// Allow the name or the Unix user of a removed team, whose volumes, ended tasks and sandboxes the
         /// new one gets
         #[arg(long)]
@@ -96,7 +102,7 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, limit, guarantee, unix_user, publish, inherit, confirmation } => {
+        Action::Add { name, limit, guarantee, unix_user, publish, agent_network, inherit, confirmation } => {
             let limits = amounts("--limit", limit.as_deref())?;
             let guarantees = amounts("--guarantee", guarantee.as_deref())?;
             confirm_adoption(target, &name, &confirmation).await?;
@@ -105,6 +111,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 name,
                 unix_user: unix_user.unwrap_or_default(),
                 may_publish: publish,
+                may_use_agent_network: agent_network,
                 inherits: inherit,
                 ..Team::default()
             };
@@ -201,8 +208,8 @@ async fn list(target: &Target, output: Output) -> Result<()> {
         };
         json!({
             "name": team.name, "unix_user": team.unix_user, "limit": limit, "publish": team.may_publish(),
-            "members": members, "warnings": team.warnings,
+            "agent_network": team.may_use_agent_network(), "members": members, "warnings": team.warnings,
         })
     });
-    print(&listing(output, &["name", "unix_user", "limit", "publish", "members"], rows)?)
+    print(&listing(output, &["name", "unix_user", "limit", "publish", "agent_network", "members"], rows)?)
 }

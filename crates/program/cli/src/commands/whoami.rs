@@ -35,7 +35,12 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
             let teams: Vec<_> = caller
                 .teams
                 .iter()
-                .map(|team| json!({ "name": team.name, "unix_user": team.unix_user, "publish": team.may_publish() }))
+                .map(|team| {
+                    json!({
+                        "name": team.name, "unix_user": team.unix_user, "publish": team.may_publish(),
+                        "agent_network": team.may_use_agent_network(),
+                    })
+                })
                 .collect();
             let access = super::user::access_name(caller.is_admin, caller.read_access());
             let all = json!({ "name": caller.name, "access": access, "teams": teams, "permissive": caller.is_permissive, "rules": caller.rules });
@@ -76,6 +81,9 @@ fn describe(caller: &Caller) -> Vec<String> {
         lines.push(format!(
             "        agents with root run its tasks as the Unix user {user}, and its secrets are {name}/…"
         ));
+        if team.may_use_agent_network() {
+            lines.push("        its tasks may use the agent's network, as plain commands do".to_owned());
+        }
         if team.may_publish() {
             lines.push("        its stacks may publish ports, and have labels for Traefik".to_owned());
         }

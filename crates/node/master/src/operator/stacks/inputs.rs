@@ -8,7 +8,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_mesos_api::{privileges::privileged_values, secrets::commands, team};
+use mesarch_mesos_api::{
+    privileges::{privileged_values, uses_agent_network},
+    secrets::commands,
+    team,
+};
 use mesarch_proto::mesos::v1::{TaskInfo, volume::Mode};
 use mesarch_services_core::template_task;
 use mesarch_state::{
@@ -125,6 +129,9 @@ fn lacking_privileges<'a>(
         let mut values = privileged_values(&task);
         if !team.may_publish {
             values.extend(publications(spec));
+        }
+        if !team.may_use_agent_network && uses_agent_network(&task) {
+            values.insert("agent network".to_owned());
         }
         if has_compose_label(&task) {
             values.insert("labels of Compose".to_owned());

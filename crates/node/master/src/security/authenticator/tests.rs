@@ -368,7 +368,12 @@ async fn a_changed_team_replaces_the_cached_permissions_of_its_members() {
         _ = Arc::make_mut(security.users.get_mut("ann").unwrap()).teams.insert("shop".into())
     });
     for may_publish in [false, true, false] {
-        let team = mesarch_types::team::Team { name: "shop".into(), unix_user: "www".into(), may_publish };
+        let team = mesarch_types::team::Team {
+            name: "shop".into(),
+            unix_user: "www".into(),
+            may_publish,
+            may_use_agent_network: false,
+        };
         master.change(|security| drop(security.teams.insert("shop".into(), Arc::new(team))));
         assert_eq!(master.login(&ann).await.unwrap().permissions.rights().teams[0].may_publish, may_publish);
     }

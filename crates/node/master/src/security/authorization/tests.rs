@@ -397,7 +397,12 @@ fn only_a_master_names_the_address_of_another_client() {
 
 /// Returns the user `ann` as a member of the team `shop`, whose Unix user is `www`.
 fn member(permissive: bool) -> Caller {
-    let teams = vec![Team { name: "shop".to_owned(), unix_user: "www".to_owned(), may_publish: false }];
+    let teams = vec![Team {
+        name: "shop".to_owned(),
+        unix_user: "www".to_owned(),
+        may_publish: false,
+        may_use_agent_network: false,
+    }];
     ann(&Acls { permissive, ..Acls::default() }
         .permissions_with(Some("ann"), Rights { teams, read_access: None }))
 }
@@ -416,6 +421,17 @@ fn a_member_runs_docker_containers_with_the_volumes_of_the_team() {
         check("blog.data"),
         Err(Forbidden::Privileges { fields: "volumes (blog.data)".to_owned(), has_host_data: false })
     );
+}
+
+#[test]
+fn commands_and_executors_of_a_team_need_the_network_of_the_agent() {
+    let container = json!({"type": "DOCKER", "docker": {"image": "app", "network": "BRIDGE"}});
+    let executor = json!({"executor_id": {"value": "e"}});
+    let in_group = json!({"command": {}, "container": container, "executor": executor});
+    for fields in [json!({"command": {}}), json!({"executor": executor}), in_group] {
+        let checked = check_task(&member(false).permissions, "www", &"shop".into(), &task_with(fields));
+        assert_eq!(checked, Err(Forbidden::AgentNetwork("shop".to_owned())));
+    }
 }
 
 #[test]

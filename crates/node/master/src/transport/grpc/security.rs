@@ -195,6 +195,7 @@ impl Security for Service {
             name: team.name,
             unix_user: team.unix_user,
             may_publish: Some(team.may_publish),
+            may_use_agent_network: Some(team.may_use_agent_network),
             ..pb::Team::default()
         });
 
@@ -212,7 +213,9 @@ impl Security for Service {
     async fn add_team(&self, request: Request<pb::Team>) -> Reply<pb::Team> {
         self.operate(request, async |operator, team| {
             let unix_user = Some(team.unix_user).filter(|user| !user.is_empty());
-            operator.add_team(team.name, unix_user, team.may_publish, team.inherits).await
+            operator
+                .add_team(team.name, unix_user, team.may_publish, team.may_use_agent_network, team.inherits)
+                .await
         })
         .await
     }

@@ -84,6 +84,7 @@ impl Cluster {
     fn add_team(&mut self, name: &str) {
         let add = SecurityChange::AddTeam { name: name.into(), unix_user: Some(name.into()) };
         assert_eq!(self.0.apply(Command::Secure(add)), Outcome::Done);
+        self.0.apply(Command::Secure(SecurityChange::SetAgentNetwork(name.into(), true)));
     }
 
     fn set_secret(&mut self, name: &str, value: &str) {
@@ -817,6 +818,22 @@ fn deploy_container(edit: impl FnOnce(&mut Service)) -> Change {
 
 fn publishing(published: u32) -> Change {
     deploy_container(|web| web.ports.push(Port { target: 3000, published, ..Port::default() }))
+}
+
+#[test]
+fn a_plain_command_needs_the_permission_of_its_team_or_the_consent_of_an_administrator() {
+    let mut cluster = Cluster::new();
+    let plain = || deploy("shop", Value::Null);
+    cluster.expect(&cluster.user(&["shop"], &[]), "a", plain(), "");
+    assert!(cluster.missing("b", plain(), &[]).is_empty());
+
+    cluster.0.apply(Command::Secure(SecurityChange::SetAgentNetwork("shop".into(), false)));
+    let alice = cluster.user(&["shop"], &[]);
+    cluster.expect(&alice, "a", Change::Restart("web".into()), "team add shop --agent-network");
+    cluster.expect(&alice, "b", plain(), "team add shop --agent-network");
+    assert_eq!(cluster.missing("b", plain(), &[]), ["privilege:agent-network"]);
+    cluster.expect(&alice, "b", deploy_container(|_| {}), "");
+    cluster.expect(&cluster.user(&["shop"], &["run_privileged_containers"]), "c", plain(), "");
 }
 
 #[test]
