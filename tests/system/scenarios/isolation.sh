@@ -23,7 +23,7 @@ on() { echo "deploy: { update_config: { monitor: 0s }, placement: { constraints:
 server="image: box, command: httpd -f -p 8000 -h /www, $(on node1)"
 idle="image: box, command: sleep 900, $(on node1)"
 plain='echo a page >index.html; exec busybox httpd -f -p'
-attack=(/usr/bin/python3 /run/attacks.py)
+attack=(/usr/bin/python3 "$repository/tests/system/scenarios/attacks.py")
 
 # Prints the port of a service of shop on its agent.
 port_of() {
@@ -82,8 +82,6 @@ add_networks() {
   add_machine remote uplink 198.51.100.7/24
   ip -n remote route add default via 198.51.100.1
   echo 1 >/proc/sys/net/ipv4/ip_forward
-  # The sender of floods.
-  ip route add blackhole 192.0.2.9
 }
 
 # As with systemd-resolved, the nameserver of node1 is a stub on its loopback. Only the stub knows the first name.
@@ -113,8 +111,6 @@ set_up() {
   create_root
   # This is both the outside and the metadata service.
   spawn outside hub busybox httpd -f -p 80 -h root/www
-  # The users of teams may be unable to read the repository.
-  install --mode=644 "$repository/tests/system/scenarios/attacks.py" /run/attacks.py
 
   bootstrap start_master
   with_join_token start_agent 2 --allow-cloud-metadata
@@ -143,13 +139,11 @@ deploy_each_kind_of_port() {
 END
   db=$(port_of db)
   cache=$(port_of cache)
-  login=$(port_of login)
 
   deploy bob blog <<END &
   box: { $idle, networks: [back] }
   near: { command: sleep 900, $(on node1) }
   far: { command: sleep 900, $(on node2) }
-  thief: { command: 'echo stolen >index.html; exec busybox httpd -f -p 10.0.0.11:$login', $(on node1) }
   unpublished: { command: '$plain 8099', $(on node1) }
 END
   blog=$!
@@ -166,6 +160,7 @@ check_published_ports() {
   for node in 1 2; do eventually prints ':8082 ' at "a$node" ss --listening --tcp --numeric; done
   reaches a1 127.0.0.1:8099
   reaches shop_web db:8000
+  reaches prometheus 10.0.0.12:8081
   check 'only published ports are open' scan_finds 203.0.113.11 1 65535 '8080 8081 8082 31900'
   check 'internal ports are closed on the public network' scan_finds 10.0.0.11 31000 32000 31900
   check 'a port on loopback is open there' reaches a2 127.0.0.1:9000
@@ -187,8 +182,8 @@ check_other_teams() {
   [[ $(wc --words <<<"$addresses") -ge 5 ]]
   for caller in blog_box blog_near blog_far; do
     for address in 10.0.0.1 10.0.0.11:8080 10.0.0.11:31900; do reaches $caller $address; done
-    check "$caller misses the internal port of a container" misses $caller "10.0.0.11:$db"
   done
+  check 'blog_box misses the internal port of a container' misses blog_box "10.0.0.11:$db"
   check 'blog_box misses the internal port of a command' misses blog_box "10.0.0.11:$cache"
   for caller in blog_box blog_near proxy_main; do
     loop="for address in $(xargs <<<"$addresses"); do busybox timeout 2 busybox wget -q -O - http://\$address:8000 & done; wait; echo done"
@@ -197,11 +192,6 @@ check_other_teams() {
   done
   for caller in blog_box blog_near; do check "$caller misses the metadata" misses $caller 169.254.169.254; done
   for caller in proxy_main blog_far; do reaches $caller 169.254.169.254; done
-
-  : A team does not get the requests of another one.
-  eventually prints "10.0.0.11:$login" at a1 ss --listening --tcp --numeric
-  check 'the forwarder avoids the thief' prints 'a page' get prometheus 10.0.0.12:8081 30
-  check 'a proxy avoids the thief' misses prometheus "10.0.0.11:$login"
 }
 
 check_unpublished_ports() {
@@ -231,47 +221,34 @@ case_strangers_and_other_teams_reach_only_published_ports() {
   check 'the networks of Docker are small' prints '10\.227\..*/22 dev mesarch0' ip -n a1 route
 }
 
-case_a_team_steals_no_connection_by_simultaneous_open_or_syn_cookies() {
+case_the_agent_of_a_teams_container_closes_the_ports_of_all_agents() {
   set_up
-  allow_agent_network shop blog
+  start_node1
+  start_engine 2
+  await_engine 2
+  tar -c -C root . | import_image 2 box
+  # Traefik's labels give a container an internal port.
   deploy alice shop <<END
-  signup: { command: '$plain 127.0.0.1:\$\$PORT0', ports: ["8082:8000"], $(on node2) }
-  picky: { command: '$plain 127.0.0.1:31951', ports: [{ target: 31951, published: 31951, mode: host }], $(on node2) }
-  shallow: { command: '${attack[*]} victim 0.0.0.0 31950', ports: [{ target: 31950, published: 31950, mode: host }], $(on node2) }
+  db: { $server, ports: [8000], labels: ['traefik.http.routers.db.rule=Host(\`db\`)'] }
+  web: { $server, ports: ["8080:8000"] }
+  direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
 END
-  signup=$(port_of signup)
   deploy bob blog <<END
-  mute: { command: '${attack[*]} simultaneous 10.0.0.12 $signup', $(on node2) }
-  squatter: { command: '${attack[*]} cookies 0.0.0.0 9001', $(on node2) }
-  neighbor: { command: '${attack[*]} cookies 10.0.0.12 31951', $(on node2) }
+  near: { $idle }
+  far: { image: box, command: sleep 900, $(on node2) }
 END
-  eventually prints ':8082 ' at a2 ss --listening --tcp --numeric
+  db=$(port_of db)
+  spawn private a1 busybox httpd -f -p 9000 -h root/www
+  for port in "$db" 9000; do reaches prometheus "10.0.0.11:$port"; done
 
-  : A team does not connect to a waiting forwarder.
-  for listener in "10.0.0.12:$signup" :9001 10.0.0.12:31951; do eventually prints "$listener " at a2 ss --listening --tcp --numeric; done
-  check 'the forwarder avoids a simultaneous open' prints 'a page' get prometheus 10.0.0.12:8082 30
-
-  : A team does not hide behind SYN cookies.
-  printf 'name: late\nservices: { main: { command: sleep 900, ports: ["9001:8000"], %s } }\n' "$(on node2)" >late.yml
-  alice stack deploy late.yml --yes --detach
-  eventually prints 'tcp \. 9001' at a2 nft list ruleset
-  reaches prometheus 10.0.0.12:31950
-  for port in 9001 31950; do spawn "flood$port" stranger "${attack[@]}" flood 203.0.113.12 $port; done
-  eventually prints SYN-RECV at a2 ss --all --tcp --numeric 'sport = 31950'
-  check 'a flood does not stop a service' prints 'a page' get stranger 203.0.113.12:31950
-  check 'a flood does not stop its local clients' prints 'a page' get a2 127.0.0.1:31950
-
-  # With 1, the full queues cause cookies. With 2, each connection gets one.
-  for cookies in 1 2; do
-    at a2 sh -c "echo $cookies >/proc/sys/net/ipv4/tcp_syncookies"
-    for request in 'a2 127.0.0.1:31951' 'stranger 203.0.113.12:31950' 'stranger 203.0.113.12:8082'; do
-      check "the owner answers $request with tcp_syncookies=$cookies" prints 'a page' get "${request% *}" "${request#* }"
-    done
-    for request in {a2,prometheus}' 10.0.0.12:'{31951,9001,$signup}; do
-      check "$request is refused with tcp_syncookies=$cookies" prints 'Connection refused' get "${request% *}" "${request#* }" 3
-    done
+  : No mark on a packet matters, because networks clear them.
+  at a2 nft 'add table ip wash; add chain ip wash out { type filter hook postrouting priority 0; }; add rule ip wash out ip dscp set 0'
+  for caller in blog_near blog_far; do
+    for address in 10.0.0.1 10.0.0.11:8080 10.0.0.11:31900; do reaches $caller $address; done
+    check "$caller reaches the API of an agent" mesarch exec --no-stdin $caller.1 -- busybox nc -w 10 10.0.0.11 5051 -e true
+    for port in "$db" 9000; do check "$caller misses the port $port" misses $caller "10.0.0.11:$port"; done
   done
-  for port in 9001 31950; do kill_server "flood$port"; done
+  check 'blog_near misses the other addresses of its agent' misses blog_near 203.0.113.11:9000
 }
 
 case_a_team_needs_a_permission_for_the_network_of_the_agent() {

@@ -136,7 +136,7 @@ cases! {
     #[ignore = "system: needs root and Docker"]
     isolation:
     strangers_and_other_teams_reach_only_published_ports,
-    a_team_steals_no_connection_by_simultaneous_open_or_syn_cookies,
+    the_agent_of_a_teams_container_closes_the_ports_of_all_agents,
     a_team_needs_a_permission_for_the_network_of_the_agent,
     names_and_addresses_belong_to_one_stack_and_follow_its_deploys,
     an_agent_restores_its_packet_rules_or_reports_that_it_cannot,

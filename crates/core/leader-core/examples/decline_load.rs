@@ -170,6 +170,7 @@ fn register(load: &mut Load, nth: u64) {
         ip: None,
         forwarder_port: 0,
         architecture: None,
+        cluster_ip: None,
     };
     load.step(Input::LinkOpened {
         link: Link { term: 1, serial: nth + 1 },

@@ -11,6 +11,8 @@
 //! - No I/O, no clock, no randomness.
 //! - A clone is cheap, and the cost of a difference between related tables grows only with its size.
 
+mod open_ports;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     hash::{DefaultHasher, Hash, Hasher},
@@ -21,6 +23,8 @@ use imbl::{OrdMap, ordmap::DiffItem};
 use mesarch_proto::forwarder::{
     Destination, GoneAgents, Instance, InstanceName, Service, ServiceUpdate, TableUpdate, instance::State,
 };
+
+pub use open_ports::{OpenPort, OpenPorts};
 
 /// Returns true if forwarders may open connections to the instance.
 pub fn gets_connections(instance: &Instance) -> bool {
@@ -50,6 +54,8 @@ pub struct Table {
     pub services: OrdMap<Arc<str>, Arc<Route>>,
     /// Ids of the agents that were marked gone last. Their open connections must end.
     pub gone_agents: Arc<[String]>,
+    /// The addresses of all agents and their open ports, for the agent's packet rules.
+    pub open_ports: OpenPorts,
 }
 
 /// A service with its instances.
@@ -124,7 +130,11 @@ fn has_host_name(name: &str, route: &Route, host: &str) -> bool {
 impl Table {
     /// Returns the update that turns `old` into this table.
     pub fn changes_since(&self, old: &Self) -> TableUpdate {
-        let mut update = TableUpdate { agent: self.agent.to_string(), ..TableUpdate::default() };
+        let mut update = TableUpdate {
+            agent: self.agent.to_string(),
+            open_ports: self.open_ports.changes_since(&old.open_ports),
+            ..TableUpdate::default()
+        };
         if self.gone_agents != old.gone_agents {
             update.gone_agents = Some(GoneAgents { ids: self.gone_agents.to_vec() });
         }
@@ -158,7 +168,8 @@ impl Table {
         published.fold(0, |sum, route| sum.wrapping_add(route.service.location_digest))
     }
 
-    /// Returns the update for a table of which only the [digests](Self::digests) are known.
+    /// Returns the update for a table of which only the [digests](Self::digests) are known. The open
+    /// ports have [a digest of their own](OpenPorts::changes_since_digest).
     pub fn changes_since_digests(&self, digests: &BTreeMap<String, u64>) -> TableUpdate {
         let changed =
             self.services.iter().filter(|(name, route)| digests.get(&***name) != Some(&route.service.digest));
@@ -167,6 +178,7 @@ impl Table {
             services: changed.map(|(name, route)| (name.to_string(), route.changes_since(None))).collect(),
             removed: digests.keys().filter(|name| self.route(name).is_none()).cloned().collect(),
             gone_agents: Some(GoneAgents { ids: self.gone_agents.to_vec() }),
+            open_ports: None,
         }
     }
 
@@ -175,6 +187,9 @@ impl Table {
         self.agent = update.agent.into();
         if let Some(gone_agents) = update.gone_agents {
             self.gone_agents = gone_agents.ids.into();
+        }
+        if let Some(open_ports) = &update.open_ports {
+            self.open_ports.apply(open_ports);
         }
 
         for name in update.removed {

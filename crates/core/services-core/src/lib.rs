@@ -23,7 +23,7 @@
 //! | part | files | question |
 //! |---|---|---|
 //! | templates | `template.rs`, `schedule.rs`, `mounts.rs`, `users.rs`, `user_namespaces.rs`, `diff.rs` | What does a service use? |
-//! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs` | Where do requests go? |
+//! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs`, `open_ports.rs` | Where do requests go? |
 //! | definitions | `definition.rs`, `decompile.rs` | Is a definition valid, and what are its defaults? |
 //! | warnings | `warnings.rs` | May further replicas harm the data of a service? |
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
@@ -71,6 +71,7 @@ mod discovery;
 mod explain;
 mod job;
 mod mounts;
+mod open_ports;
 mod orders;
 mod placement;
 mod plan;
@@ -100,6 +101,7 @@ pub use decompile::decompile;
 pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve_memory_limit};
 pub use discovery::{Endpoint, discovery_advice, ready_instances};
 pub use explain::{SinglePoint, explain, single_point_of_failure};
+pub use open_ports::open_ports;
 pub use plan::plan;
 pub use present_images::PresentImages;
 pub use replacement::restart_time;

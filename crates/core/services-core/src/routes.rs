@@ -13,7 +13,7 @@ use std::{
 
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::forwarder::{self as pb, instance::State as InstanceState};
-use mesarch_routes::{Route, Table};
+use mesarch_routes::{OpenPort, Route, Table};
 use mesarch_state::{
     State,
     model::{
@@ -344,7 +344,7 @@ fn awaits_successor(state: &State, stack: &Stack, service: &str) -> bool {
 /// The agents whose tables may have changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Affected {
-    /// True if a published service has changed, or an agent is gone.
+    /// True if a published service or an open port has changed, or an agent is gone.
     pub is_everybody: bool,
     /// Ids of agents.
     pub agents: BTreeSet<String>,
@@ -475,6 +475,13 @@ impl RouteIndex {
         let gone: Vec<_> = state.newest_gone_agents().take(GONE_AGENTS_MAX).map(AgentId::to_string).collect();
         affected.is_everybody |= *self.published.gone_agents != gone;
         self.published.gone_agents = gone.into();
+    }
+
+    /// Updates the open ports of all tables.
+    pub fn set_open_ports(&mut self, ports: &BTreeSet<OpenPort>, affected: &mut Affected) {
+        let before = self.published.open_ports.digest();
+        self.published.open_ports.set(ports);
+        affected.is_everybody |= self.published.open_ports.digest() != before;
     }
 
     /// The table of an agent.

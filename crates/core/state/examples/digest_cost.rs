@@ -51,6 +51,7 @@ impl Builder {
             ip: None,
             forwarder_port: 0,
             architecture: None,
+            cluster_ip: None,
         };
         let link = Link { term: 1, serial: number as u64 };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce, spec, link })) {

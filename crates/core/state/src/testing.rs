@@ -49,6 +49,7 @@ pub(crate) fn agent_spec() -> AgentSpec {
         ip: None,
         forwarder_port: 0,
         architecture: None,
+        cluster_ip: None,
     }
 }
 

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_containers::gpu_count;
+use mesarch_forwarder::machine::own_ip;
 use mesarch_mesos_api::convert::{ResourceForm, attributes_to_v1, resources_to_v1};
 use mesarch_proto::mesos::v1::{
     self,
@@ -40,6 +41,8 @@ pub(crate) struct AgentIdentity {
     pub(crate) bytes: Bytes,
     /// Address of the agent's API.
     pub(crate) address: SocketAddr,
+    /// The machine's own address, for internal ports. It differs from `address` behind NAT.
+    pub(crate) cluster_ip: IpAddr,
     /// Port of the forwarder, at the same host.
     pub(crate) forwarder_port: u16,
     /// True if this machine had the IP address of `address` at the start. It does not behind NAT.
@@ -77,6 +80,7 @@ impl AgentIdentity {
             info,
             bytes,
             address,
+            cluster_ip: own_ip(options.listen.ip(), address.ip()),
             forwarder_port: options.forwarder_port,
             was_local: is_local(address.ip()),
             capabilities,

@@ -477,8 +477,7 @@ async fn open_local(shared: &Shared, request: &ConnectRequest) -> Result<Socket,
     let port = *instance.host_ports.get(&target).ok_or(DialError::UnknownPort(target))?;
     // Many programs trust connections from the loopback address, so the source is always the machine's own.
     let own = config.own_ip;
-    // If another team listens at the first address, the agent's packet rules refuse the connection. A quarter
-    // of the time is reserved for trying the second address.
+    // A quarter of the time is reserved for trying the second address.
     match dial(Source::Own(own), own, port, deadline - ACCEPT_WITHIN / 4).await {
         Err(first) if own.is_ipv4() => {
             dial(Source::Own(own), Ipv4Addr::LOCALHOST.into(), port, deadline).await.or(Err(first))

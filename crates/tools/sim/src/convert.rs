@@ -133,6 +133,7 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
         ip: None,
         forwarder_port: 0,
         architecture: None,
+        cluster_ip: None,
     }
 }
 

@@ -261,6 +261,7 @@ pub(crate) fn agent_spec(hostname: &str, total: &str) -> AgentSpec {
         ip: None,
         forwarder_port: 0,
         architecture: None,
+        cluster_ip: None,
     }
 }
 

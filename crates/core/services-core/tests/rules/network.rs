@@ -8,7 +8,7 @@ use mesarch_proto::{
 };
 use mesarch_routes::{Lookup, Table};
 use mesarch_services_core::{
-    Affected, RouteFeed, RouteIndex, StackRoutes, compile, discovery_advice, framework_spec, plan,
+    Affected, RouteFeed, RouteIndex, StackRoutes, compile, discovery_advice, framework_spec, open_ports, plan,
     ready_instances, traefik,
 };
 use mesarch_state::{
@@ -276,6 +276,27 @@ fn the_routes_of_a_silent_agent_are_outdated_only_when_an_instance_has_moved() {
     assert_eq!(table(&cluster).published_digest(), before.published_digest());
     cluster.run(60);
     assert_ne!(table(&cluster).published_digest(), before.published_digest());
+}
+
+#[test]
+fn all_agents_learn_that_only_apis_and_published_ports_are_open() {
+    let internal = pb::Port { target: 3000, ..Default::default() };
+    let on_host = pb::Port { target: 4000, host: 53, ..Default::default() };
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[pb::Service { ports: vec![internal, on_host], ..container("web", 1) }]).run(60);
+
+    let mut index = RouteIndex::default();
+    for is_new in [true, false] {
+        let mut affected = Affected::default();
+        index.set_open_ports(&open_ports(cluster.state(), &[5050].into()), &mut affected);
+        assert_eq!(affected.is_everybody, is_new);
+    }
+
+    let mut table = Table::default();
+    table.apply(index.table("other").changes_since(&Table::default()));
+    let ports: Vec<_> = table.open_ports.iter().map(|port| (port.address, port.number)).collect();
+    let agent = Some(std::net::IpAddr::from([10, 0, 0, 0]));
+    assert_eq!(ports, [(None, 5050), (agent, 53), (agent, 5051)]);
 }
 
 #[test]

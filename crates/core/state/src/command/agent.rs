@@ -1,6 +1,6 @@
 //! Commands that register, attach and detach agents.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::AgentInfo;
@@ -52,6 +52,10 @@ pub struct AgentSpec {
     #[cbor(n(9), with = "cbor", skip_if = "cbor::is_default")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub architecture: Option<Arc<str>>,
+    /// The machine's own address, at which its internal ports are open. It differs from `ip` behind NAT.
+    #[cbor(n(10), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_ip: Option<IpAddr>,
 }
 
 impl AgentSpec {

@@ -11,7 +11,6 @@ use mesarch_containers::{
     Settings,
     downloads::{self, DownloadSettings},
 };
-use mesarch_forwarder::machine::own_ip;
 use mesarch_mesos_api::ports::AgentAddresses;
 use mesarch_security::SecurityMode;
 use mesarch_types::Millis;
@@ -42,8 +41,7 @@ fn addresses(options: &Options, identity: &AgentIdentity) -> AgentAddresses {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let cluster = own_ip(options.listen.ip(), identity.address.ip());
-    AgentAddresses { cluster, publish: options.publish_address.unwrap_or(default) }
+    AgentAddresses { cluster: identity.cluster_ip, publish: options.publish_address.unwrap_or(default) }
 }
 
 pub(super) fn containers(

@@ -19,7 +19,7 @@ use mesarch_forwarder::{
     control::{self, FRAME_BYTES_MAX, read_frame, send},
 };
 use mesarch_proto::forwarder::{Faults, Heartbeat, Settings, Status, TableUpdate, control::Kind};
-use mesarch_routes::Table;
+use mesarch_routes::{OpenPorts, Table};
 use mesarch_security::Identity;
 use mesarch_types::{FrameworkId, TaskId};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -204,7 +204,9 @@ impl Supervisor {
             let runs = |framework: &str, task: &str| {
                 live.contains(&(FrameworkId::from(framework), TaskId::from(task)))
             };
-            let table = table.map(|table| table.without_ended(runs));
+            // Only the packet rules need the open ports.
+            let table =
+                table.map(|table| Table { open_ports: OpenPorts::default(), ..table.without_ended(runs) });
             if let Some(table) = table.filter(|table| sent_table.as_ref() != Some(table)) {
                 send(&mut writer, Kind::Update(table.changes_since(&sent_table.unwrap_or_default()))).await?;
                 sent_table = Some(table);

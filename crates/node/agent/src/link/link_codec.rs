@@ -107,14 +107,15 @@ impl Process {
         Self { id: rand::random(), link: 0, has_moved }
     }
 
-    fn to_link(self, ip: Option<std::net::IpAddr>, forwarder_port: u16) -> link::Process {
+    fn to_link(self, ip: Option<std::net::IpAddr>, identity: &AgentIdentity) -> link::Process {
         let Self { id, link, has_moved } = self;
         link::Process {
             id: Bytes::copy_from_slice(&id),
             link,
             has_moved,
             ip: ip.map(|ip| ip.to_string()).unwrap_or_default(),
-            forwarder_port: forwarder_port.into(),
+            cluster_ip: identity.cluster_ip.to_string(),
+            forwarder_port: identity.forwarder_port.into(),
             architecture: std::env::consts::ARCH.to_owned(),
         }
     }
@@ -168,7 +169,7 @@ impl LinkEncoder {
         let is_only_known_by_name = self.enrollment.as_ref().is_some_and(Enrollment::is_only_known_by_name);
         let present_ip = self.identity.present_ip();
         let ip = if is_only_known_by_name { None } else { present_ip };
-        let process = Some(self.process.to_link(ip, self.identity.forwarder_port));
+        let process = Some(self.process.to_link(ip, &self.identity));
 
         let Some(agent) = hello.agent else {
             return from_agent::Kind::Register(link::Register {

@@ -67,9 +67,11 @@ async fn receive(
 ) -> Result<(), Status> {
     let limits = tokio::task::spawn_blocking(|| (NFT.unavailable(), port_min()));
     let (names_unavailable, port_min) = limits.await.unwrap_or_default();
+    let open_ports_digest = table.borrow().as_ref().map_or(0, |table| table.open_ports.digest());
     let request = WatchRequest {
         nonce: Bytes::copy_from_slice(&nonce),
         digests: table.borrow().as_ref().map(Table::digests).unwrap_or_default(),
+        open_ports_digest,
         faults,
         names_unavailable: names_unavailable.unwrap_or_default().to_owned(),
         port_min,

@@ -1,5 +1,5 @@
 //! Keeps a copy of the routes, so that an agent that restarts while no master leads can still start a
-//! forwarder.
+//! forwarder, and keep its packet rules.
 //!
 //! The file is a cache, and is not synced. The digests of its services tell the next leader what to correct.
 
@@ -21,7 +21,7 @@ use tokio::{
 };
 
 /// File in the work directory with the table, as the update of an empty one. It exists only while there are
-/// routes.
+/// routes or addresses of agents.
 const FILE: &str = "meta/routes";
 /// The least pause between two writes.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -34,7 +34,11 @@ pub(crate) fn load(work_dir: &Path) -> Option<Table> {
     let mut table = Table::default();
     table.apply(TableUpdate::decode(&bytes[..]).ok()?);
     // A loss of power can leave an empty file.
-    if table.services.is_empty() { None } else { Some(table) }
+    if is_empty(&table) { None } else { Some(table) }
+}
+
+fn is_empty(table: &Table) -> bool {
+    table.services.is_empty() && table.open_ports.agent_addresses().next().is_none()
 }
 
 /// Deletes the stored table, if there is one. Blocking.
@@ -43,7 +47,7 @@ pub(crate) fn delete(work_dir: &Path) {
 }
 
 fn store(work_dir: &Path, table: &Table) -> io::Result<()> {
-    if table.services.is_empty() {
+    if is_empty(table) {
         delete(work_dir);
         return Ok(());
     }

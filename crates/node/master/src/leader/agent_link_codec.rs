@@ -232,7 +232,7 @@ pub(crate) fn hello(kind: link::from_agent::Kind, source: &Client) -> Result<Lin
     }
 }
 
-/// Adds an agent's IP address, the port of its forwarder and its architecture.
+/// Adds an agent's IP addresses, the port of its forwarder and its architecture.
 fn with_addresses(spec: AgentSpec, process: Option<&link::Process>, source: &Client) -> AgentSpec {
     const ARCHITECTURE_BYTES_MAX: usize = 32;
 
@@ -246,6 +246,7 @@ fn with_addresses(spec: AgentSpec, process: Option<&link::Process>, source: &Cli
         ip: ip.filter(|ip| **ip != *spec.hostname).map(Into::into),
         forwarder_port,
         architecture,
+        cluster_ip: process.and_then(|process| process.cluster_ip.parse().ok()),
         ..spec
     }
 }

@@ -13,7 +13,7 @@ use std::{
 use mesarch_cluster_view::ForwarderFault;
 use mesarch_proto::forwarder::WatchRequest;
 use mesarch_routes::Table;
-use mesarch_services_core::{Affected, RouteIndex, StackRoutes};
+use mesarch_services_core::{Affected, RouteIndex, StackRoutes, open_ports};
 use mesarch_state::State;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -103,12 +103,18 @@ pub(crate) struct Subscription {
 
 impl Router {
     /// Computes the routes of these stacks again. Returns the number of streams that it has woken. Blocking.
-    pub(crate) fn refresh(&self, state: &State, stacks: BTreeSet<Arc<str>>) -> usize {
+    pub(crate) fn refresh(
+        &self,
+        state: &State,
+        stacks: BTreeSet<Arc<str>>,
+        master_ports: &BTreeSet<u16>,
+    ) -> usize {
         let mut computed = Vec::with_capacity(stacks.len());
         for name in stacks {
             let old = self.index.read().stack(&name);
             computed.push((StackRoutes::of(state, &name, &old), name));
         }
+        let ports = open_ports(state, master_ports);
 
         let mut affected = Affected::default();
         let mut index = self.index.write();
@@ -116,6 +122,7 @@ impl Router {
             index.set(&name, routes, &mut affected);
         }
         index.set_gone_agents(state, &mut affected);
+        index.set_open_ports(&ports, &mut affected);
         drop(index);
         self.is_ready.send_if_modified(|is_ready| !std::mem::replace(is_ready, true));
 

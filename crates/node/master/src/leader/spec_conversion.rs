@@ -85,6 +85,7 @@ pub(crate) fn agent_spec(info: &[u8], version: &str, capabilities: &[i32]) -> Re
         ip: None,
         forwarder_port: 0,
         architecture: None,
+        cluster_ip: None,
         info: info.encode_to_vec().into(),
     })
 }

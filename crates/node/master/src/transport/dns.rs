@@ -395,6 +395,7 @@ mod tests {
             ip: Some("10.0.0.7".into()),
             forwarder_port: 2,
             architecture: None,
+            cluster_ip: None,
         };
         cluster.apply(Command::RegisterAgent(RegisterAgent {
             nonce: [1; 16],

@@ -195,7 +195,7 @@ pub(super) const TARGETS: &[Target] = &[
             ("executors/packet_rules/mod.rs", "install"),
             (
                 "executors/packet_rules/table.rs",
-                "rules team_users access_rules socket_sets owner_rules cluster_rules",
+                "rules team_users access_rules container_rules agent_elements socket_elements cluster_rules",
             ),
             ("executors/sessions/mod.rs", "check_room"),
             ("api/authenticator.rs", "only_sandboxes_of user_of_password anonymous caller"),

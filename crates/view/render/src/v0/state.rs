@@ -195,6 +195,7 @@ pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
         ip: _,
         forwarder_port: _,
         architecture: _,
+        cluster_ip: _,
     } = &*agent.spec;
     let total = &agent.total();
     // The master has encoded this message, so it is valid.

@@ -75,6 +75,7 @@ impl Cluster {
             ip: None,
             forwarder_port: 0,
             architecture: None,
+            cluster_ip: None,
         };
         let nonce = u128::from(self.at.index).to_le_bytes();
         let link = Link { term: 1, serial: self.at.index };

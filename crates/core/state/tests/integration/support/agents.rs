@@ -36,6 +36,7 @@ impl Driver {
             ip: None,
             forwarder_port: 0,
             architecture: None,
+            cluster_ip: None,
         }
     }
 

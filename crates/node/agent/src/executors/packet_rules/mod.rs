@@ -27,7 +27,7 @@ use mesarch_routes::Table;
 use mesarch_types::ContainerId;
 use tokio::{sync::watch, task::spawn_blocking, time::timeout};
 
-use self::table::{MARK, Workload};
+use self::table::{ClusterPorts, MARK, Workload};
 pub(crate) use self::{run_network::RunNetwork, table::RuleSettings};
 
 /// Maximum pause between two checks of the rules.
@@ -36,7 +36,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const INSTALL_WITHIN: Duration = Duration::from_secs(45);
 
 /// The reason why a team's run cannot use the network of an agent without [`RunGroups::unified_path`].
-const NO_GROUPS: &str = "a team's task on the agent's network needs control groups of version 2, which keep it from the ports of others; run \
+const NO_GROUPS: &str = "a team's task on the agent's network needs control groups of version 2, which close its ports to strangers; run \
                          the agent outside of a container and without --no-limits, or give up the isolation with --no-packet-rules";
 
 /// Returns the reason why this agent keeps no rules. Blocking.
@@ -92,7 +92,7 @@ impl PacketRules {
         }
 
         let Some(mut network) = network() else { return };
-        if !network.has_own_network {
+        if network.is_of_team && !network.has_own_network {
             network.group = self.groups.as_ref().and_then(|groups| groups.unified_path(run));
         }
 
@@ -150,8 +150,9 @@ impl PacketRules {
         self.outcome.borrow().fault.clone()
     }
 
-    /// Keeps the rules in line with the runs. Those of an earlier agent process must have been added.
-    pub(crate) async fn keep(self, settings: RuleSettings, routes: watch::Receiver<Option<Table>>) {
+    /// Keeps the rules in line with the runs and the routes. The runs of an earlier agent process must have
+    /// been added.
+    pub(crate) async fn keep(self, settings: RuleSettings, mut routes: watch::Receiver<Option<Table>>) {
         if settings.is_outside_cluster_networks() {
             tracing::warn!(
                 address = %settings.addresses.cluster,
@@ -170,12 +171,12 @@ impl PacketRules {
                 runs.remove(run);
             }
 
+            let cluster = routes.borrow().as_ref().map(ClusterPorts::of);
             let result = if wanted.is_empty() {
                 installer.remove().await;
                 Ok(())
             } else {
-                let table = routes.borrow().clone().unwrap_or_default();
-                let workload = workload(wanted.into_values().collect(), &table).await;
+                let workload = workload(wanted.into_values().collect(), cluster.clone()).await;
                 let result = installer.ensure(table::script(&settings, &workload)).await;
                 if result.is_err() && workload.runs.iter().any(lacks_group) {
                     continue;
@@ -184,7 +185,14 @@ impl PacketRules {
             };
 
             self.outcome.send_replace(Outcome { runs, fault: result.err().map(|error| error.to_string()) });
-            let _ = timeout(CHECK_INTERVAL, added.changed()).await;
+
+            let ports_changed = async {
+                routes.wait_for(|table| table.as_ref().map(ClusterPorts::of) != cluster).await.is_ok()
+            };
+            tokio::select! {
+                _ = timeout(CHECK_INTERVAL, added.changed()) => {}
+                true = ports_changed => {}
+            }
         }
     }
 }
@@ -193,13 +201,12 @@ fn lacks_group(network: &RunNetwork) -> bool {
     network.group.as_ref().is_some_and(|group| !Path::new(cgroup::MOUNTS).join(group).exists())
 }
 
-async fn workload(runs: Vec<RunNetwork>, routes: &Table) -> Workload {
+async fn workload(runs: Vec<RunNetwork>, cluster: Option<ClusterPorts>) -> Workload {
     let names: BTreeSet<_> = runs.iter().map(|run| run.user.clone()).collect();
     // A run whose user does not exist fails to start.
     let with_id = |name: String| users::find(&name).ok().map(|user| (name, user.uid.as_raw()));
     let ids = spawn_blocking(move || names.into_iter().filter_map(with_id).collect::<BTreeMap<_, _>>()).await;
-    let published = routes.services.values().flat_map(|route| &route.service.published).copied().collect();
-    Workload { runs, user_ids: ids.unwrap_or_default(), published }
+    Workload { runs, user_ids: ids.unwrap_or_default(), cluster }
 }
 
 /// Changes the rules of the machine.

@@ -17,8 +17,8 @@ pub(crate) struct RunNetwork {
     /// True if its ports lead into a container.
     pub(super) has_own_network: bool,
     pub(super) ports: Vec<HostPort>,
-    /// The path of its control group for `nft`, if it uses the agent's network. [`super::PacketRules::add`]
-    /// sets it.
+    /// The path of its control group for `nft`, if it belongs to a team and uses the agent's network.
+    /// [`super::PacketRules::add`] sets it.
     pub(super) group: Option<String>,
 }
 

@@ -9,6 +9,7 @@ use std::{
 use ipnet::IpNet;
 use mesarch_containers::network::{BRIDGE_PREFIX, TEAM_BRIDGE_PREFIX};
 use mesarch_mesos_api::ports::{AgentAddresses, HostPort};
+use mesarch_routes::{OpenPort, OpenPorts, Table};
 use mesarch_types::team::TEAM_USER_IDS;
 
 use super::RunNetwork;
@@ -45,23 +46,53 @@ pub(super) struct Workload {
     pub(super) runs: Vec<RunNetwork>,
     /// The ids of the runs' users, by name.
     pub(super) user_ids: BTreeMap<String, u32>,
-    /// The ports of the forwarder.
-    pub(super) published: BTreeSet<u32>,
+    /// `None` while the agent has no routes.
+    pub(super) cluster: Option<ClusterPorts>,
+}
+
+/// The part of the routes that the rules depend on.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct ClusterPorts {
+    open: OpenPorts,
+    /// The ports that the forwarders publish.
+    forwarded: BTreeSet<OpenPort>,
+}
+
+impl ClusterPorts {
+    pub(super) fn of(routes: &Table) -> Self {
+        let mut forwarded = BTreeSet::new();
+        for service in routes.services.values().map(|route| &route.service) {
+            for port in &service.published {
+                let Ok(number) = u16::try_from(*port) else { continue };
+                let address =
+                    service.published_addresses.get(port).and_then(|text| text.parse::<IpAddr>().ok());
+                let address = address.filter(|address| !address.is_unspecified());
+                forwarded.insert(OpenPort { address, number, is_udp: false });
+            }
+        }
+        Self { open: routes.open_ports.clone(), forwarded }
+    }
 }
 
 /// A rule with the name of its chain.
 type Rule = (&'static str, String);
+/// An element with the name of its set.
+type Element = (&'static str, String);
 
 /// Returns the commands that create the table.
 pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
     let table = settings.table_name();
     let mut fixed = include_str!("table.nft").to_owned();
     let mut rules = rules(settings, workload);
-    let mut sets = Vec::new();
-    if workload.runs.iter().any(|run| run.is_of_team && run.group.is_some()) {
+    let mut elements = Vec::new();
+    // Other agents need not replace their rules when the cluster changes.
+    if workload.runs.iter().any(|run| run.is_of_team && run.has_own_network) {
+        rules.extend(container_rules(settings, workload));
+        elements.extend(workload.cluster.iter().flat_map(agent_elements));
+    }
+    if workload.runs.iter().any(|run| run.group.is_some()) {
         fixed.push_str(include_str!("sockets.nft"));
-        sets = socket_sets(&table, workload);
-        rules.extend(owner_rules(workload));
+        elements.extend(socket_elements(workload));
     }
 
     let own = settings.addresses.cluster;
@@ -72,6 +103,9 @@ pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
         .replace("TO_CLUSTER_ADDRESS", &format!("{} daddr {own}", family(own)))
         .replace("MARK", &MARK.to_string());
 
+    let sets = elements
+        .into_iter()
+        .map(|(set, element)| format!("add element inet {table} {set} {{ {element} }}\n"));
     let added = rules.into_iter().map(|(chain, rule)| format!("add rule inet {table} {chain} {rule}\n"));
     [fixed].into_iter().chain(sets).chain(added).collect()
 }
@@ -79,7 +113,8 @@ pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
 fn rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
     let mut rules = Vec::new();
     if !settings.allows_cloud_metadata {
-        rules.push(("from_team", "goto metadata".to_owned()));
+        rules.push(("from_team_container", "jump metadata".to_owned()));
+        rules.push(("from_team_process", "jump metadata".to_owned()));
     }
     for users in team_users(workload) {
         rules.push(("output", format!("meta skuid {users} goto from_team_process")));
@@ -108,11 +143,6 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
     let to_port = format!("{} dport {}", port.protocol(), port.number);
     let address = port.bound_to(addresses);
     let mut rules = Vec::new();
-    if port.address.is_none() {
-        // Teams without containers have no other way to their own services.
-        let chain = if has_own_network { "no_team" } else { "no_team_container" };
-        rules.push(("callers", format!("{to_port} goto {chain}")));
-    }
 
     let to_address = format!("{to_port} {} daddr {address}", family(address));
     if has_own_network && port.address.is_some() {
@@ -131,57 +161,65 @@ fn access_rules(port: &HostPort, has_own_network: bool, addresses: &AgentAddress
     rules
 }
 
-/// Returns the commands that fill the sets of `sockets.nft`, and that add a set with the group of each run
-/// that owns a port.
-fn socket_sets(table: &str, workload: &Workload) -> Vec<String> {
-    let add = |set: &str, element: String| format!("add element inet {table} {set} {{ {element} }}\n");
-    let mut commands: Vec<_> =
-        workload.published.iter().map(|port| add("ports", format!("tcp . {port}"))).collect();
-
-    for (index, run) in workload.runs.iter().enumerate() {
-        for port in &run.ports {
-            commands.push(add("ports", format!("{} . {}", port.protocol(), port.number)));
-        }
-
-        let Some(group) = &run.group else { continue };
-        if !run.ports.is_empty() {
-            commands.push(format!("add set inet {table} run_{index} {{ type cgroupsv2; }}\n"));
-            commands.push(add(&format!("run_{index}"), format!("\"{group}\"")));
-        }
-        if run.is_of_team {
-            commands.push(add("team_runs", format!("\"{group}\"")));
-            if let Some((parent, _)) = group.rsplit_once('/') {
-                commands.push(add("all_runs", format!("\"{parent}\"")));
-            }
+/// Limits the containers of teams to the open ports of agents.
+fn container_rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
+    let mut agents = vec![
+        "fib daddr type { local, broadcast, multicast }".to_owned(),
+        "ip daddr @agents_ip".to_owned(),
+        "ip6 daddr @agents_ip6".to_owned(),
+    ];
+    // Until a leader has listed the agents, any machine of the cluster may be one.
+    if workload.cluster.is_none() {
+        for network in settings.cluster_networks.iter().map(IpNet::trunc) {
+            agents.push(format!("{} daddr {network}", family(network.addr())));
         }
     }
-    commands
+    let mut rules: Vec<Rule> =
+        agents.iter().map(|agent| ("from_team_container", format!("{agent} goto to_agent"))).collect();
+
+    // The leader does not know all addresses of this machine.
+    for port in workload.runs.iter().flat_map(|run| &run.ports).filter(|port| port.address.is_some()) {
+        let mut to_port = format!("fib daddr type local {} dport {}", port.protocol(), port.number);
+        let address = port.bound_to(&settings.addresses);
+        if !address.is_unspecified() {
+            to_port += &format!(" {} daddr {address}", family(address));
+        }
+        rules.push(("to_agent", format!("{to_port} return")));
+    }
+    rules.push(("to_agent", "reject".to_owned()));
+    rules
 }
 
-/// Lets a run on the agent's network use its own ports, and no other one of the set `ports`.
-fn owner_rules(workload: &Workload) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for users in team_users(workload) {
-        rules.push(("replies", format!("meta skuid {users} meta l4proto . th sport @ports goto senders")));
+/// Fills the sets of `table.nft`.
+fn agent_elements(cluster: &ClusterPorts) -> Vec<Element> {
+    let mut elements = Vec::new();
+    for address in cluster.open.agent_addresses() {
+        let set = if address.is_ipv4() { "agents_ip" } else { "agents_ip6" };
+        elements.push((set, address.to_string()));
     }
 
-    for (index, run) in workload.runs.iter().enumerate().filter(|(_, run)| run.group.is_some()) {
+    for OpenPort { address, number, is_udp } in cluster.open.iter().chain(cluster.forwarded.iter().copied()) {
+        let protocol = if is_udp { "udp" } else { "tcp" };
+        elements.push(match address {
+            None => ("open", format!("{protocol} . {number}")),
+            Some(IpAddr::V4(address)) => ("open_ip", format!("{address} . {protocol} . {number}")),
+            Some(IpAddr::V6(address)) => ("open_ip6", format!("{address} . {protocol} . {number}")),
+        });
+    }
+    elements
+}
+
+/// Fills the sets of `sockets.nft`.
+fn socket_elements(workload: &Workload) -> Vec<Element> {
+    let mut elements = Vec::new();
+    for run in &workload.runs {
+        let Some(group) = &run.group else { continue };
+        elements.push(("team_runs", format!("\"{group}\"")));
         for port in &run.ports {
-            let protocol = port.protocol();
-            let number = port.number;
-            rules.push((
-                "receivers",
-                format!("{protocol} dport {number} socket cgroupv2 level 2 @run_{index} accept"),
-            ));
-            if let Some(user) = workload.user_ids.get(&run.user) {
-                rules.push(("senders", format!("{protocol} sport {number} meta skuid {user} accept")));
-            }
+            elements.push(("declared", format!("{} . {}", port.protocol(), port.number)));
         }
     }
-
-    rules.push(("receivers", "goto refuse".to_owned()));
-    rules.push(("senders", "drop".to_owned()));
-    rules
+    elements
 }
 
 /// Limits internal ports to the networks of the cluster.
@@ -214,20 +252,16 @@ mod tests {
 
     fn workload(runs: Vec<RunNetwork>) -> Workload {
         let users = [("root", 0), ("www", 33), ("other", 34), ("shop", 2_000_000_007)];
-        Workload {
-            runs,
-            user_ids: users.map(|(name, id)| (name.to_owned(), id)).into(),
-            published: [80].into(),
-        }
+        Workload { runs, user_ids: users.map(|(name, id)| (name.to_owned(), id)).into(), cluster: None }
     }
 
     fn run(user: &str, is_of_team: bool, has_own_network: bool) -> RunNetwork {
-        let group = (!has_own_network).then(|| format!("mesarch/{user}"));
+        let group = (is_of_team && !has_own_network).then(|| format!("mesarch/{user}"));
         RunNetwork { user: user.into(), is_of_team, has_own_network, ports: vec![PORT], group }
     }
 
     #[test]
-    fn only_a_published_port_is_open_to_teams_and_other_networks() {
+    fn only_a_published_port_is_open_to_other_networks() {
         let of = |address: &str, has_own_network| {
             lines(access_rules(
                 &HostPort { address: address.parse().ok(), ..PORT },
@@ -237,8 +271,8 @@ mod tests {
         };
         let closed = "addresses: tcp dport 31000 reject";
         let internal = "addresses: tcp dport 31000 ip daddr 10.0.0.1 goto from_cluster";
-        assert_eq!(of("", true), ["callers: tcp dport 31000 goto no_team", internal, closed]);
-        assert_eq!(of("", false), ["callers: tcp dport 31000 goto no_team_container", internal, closed]);
+        assert_eq!(of("", true), [internal, closed]);
+        assert_eq!(of("", false), [internal, closed]);
         assert_eq!(of("fd00::1", false), ["addresses: tcp dport 31000 ip6 daddr fd00::1 accept", closed]);
         assert_eq!(of("127.0.0.1", false), [closed]);
         assert!(of("0.0.0.0", false).is_empty());
@@ -248,32 +282,47 @@ mod tests {
     }
 
     #[test]
-    fn only_its_run_uses_the_port_of_an_instance() {
+    fn the_sets_have_the_addresses_of_agents_and_their_open_ports() {
+        let mut route = mesarch_routes::Route::default();
+        route.service.published = vec![80, 81];
+        route.service.published_addresses.insert(81, "192.0.2.1".to_owned());
+        let mut routes = Table::default();
+        routes.services.insert("shop/web".into(), route.into());
+        routes
+            .open_ports
+            .set(&[OpenPort { address: "fd00::2".parse().ok(), number: 53, is_udp: true }].into());
+
         let expected = [
-            "replies: meta skuid 2000000001-2100000000 meta l4proto . th sport @ports goto senders",
-            "receivers: tcp dport 31000 socket cgroupv2 level 2 @run_1 accept",
-            "senders: tcp sport 31000 meta skuid 33 accept",
-            "receivers: goto refuse",
-            "senders: drop",
+            "agents_ip6: fd00::2",
+            "open_ip6: fd00::2 . udp . 53",
+            "open: tcp . 80",
+            "open_ip: 192.0.2.1 . tcp . 81",
         ];
-        let workload = workload(vec![run("shop", true, true), run("www", false, false)]);
-        assert_eq!(lines(owner_rules(&workload)), expected);
+        assert_eq!(lines(agent_elements(&ClusterPorts::of(&routes))), expected);
     }
 
     #[test]
-    fn the_sets_have_all_ports_and_the_groups_of_owners_and_teams() {
-        let without_ports = RunNetwork { ports: Vec::new(), ..run("shop", true, false) };
-        let workload = workload(vec![run("other", true, true), run("www", false, false), without_ports]);
-        let expected = [
-            "add element inet t ports { tcp . 80 }\n",
-            "add element inet t ports { tcp . 31000 }\n",
-            "add element inet t ports { tcp . 31000 }\n",
-            "add set inet t run_1 { type cgroupsv2; }\n",
-            "add element inet t run_1 { \"mesarch/www\" }\n",
-            "add element inet t team_runs { \"mesarch/shop\" }\n",
-            "add element inet t all_runs { \"mesarch\" }\n",
-        ];
-        assert_eq!(socket_sets("t", &workload), expected);
+    fn a_container_of_a_team_reaches_only_the_published_ports_of_its_agent() {
+        let mut container = run("shop", true, true);
+        container.ports.push(HostPort { number: 22, address: "192.0.2.1".parse().ok(), ..PORT });
+        let script = script(&RuleSettings::default(), &workload(vec![container]));
+
+        let rules: Vec<_> = script
+            .lines()
+            .filter_map(|line| line.strip_prefix("add rule inet mesarch-0000000000000000 to_agent "))
+            .collect();
+        assert_eq!(rules, ["fib daddr type local tcp dport 22 ip daddr 192.0.2.1 return", "reject"]);
+    }
+
+    #[test]
+    fn without_routes_each_machine_of_the_cluster_counts_as_an_agent() {
+        let settings =
+            RuleSettings { cluster_networks: vec!["10.0.0.0/8".parse().unwrap()], ..RuleSettings::default() };
+        for cluster in [None, Some(ClusterPorts::default())] {
+            let workload = Workload { cluster, ..workload(vec![run("shop", true, true)]) };
+            let is_closed = script(&settings, &workload).contains("ip daddr 10.0.0.0/8 goto to_agent");
+            assert_eq!(is_closed, workload.cluster.is_none());
+        }
     }
 
     #[test]
@@ -283,7 +332,7 @@ mod tests {
         {
             let script =
                 script(&RuleSettings::default(), &workload(vec![run("www", is_of_team, has_own_network)]));
-            for part in ["hook input", "ports { tcp . 80 }", "receivers goto refuse"] {
+            for part in ["hook input", "declared { tcp . 31000 }", "team_runs { \"mesarch/www\" }"] {
                 assert_eq!(script.contains(part), is_checked, "{part}: {script}");
             }
         }
@@ -314,7 +363,9 @@ mod tests {
         for allows_cloud_metadata in [false, true] {
             let settings = RuleSettings { allows_cloud_metadata, ..RuleSettings::default() };
             let script = script(&settings, &workload(Vec::new()));
-            assert_eq!(script.contains("from_team goto metadata"), !allows_cloud_metadata, "{script}");
+            for rule in ["from_team_container jump metadata", "from_team_process jump metadata"] {
+                assert_eq!(script.contains(rule), !allows_cloud_metadata, "{script}");
+            }
         }
     }
 }

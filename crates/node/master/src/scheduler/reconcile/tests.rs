@@ -100,6 +100,7 @@ impl World {
             ip: None,
             forwarder_port: 0,
             architecture: None,
+            cluster_ip: None,
         };
         let link = Link { term: 1, serial };
         match self.apply(Command::RegisterAgent(RegisterAgent { nonce: [serial as u8; 16], spec, link })) {

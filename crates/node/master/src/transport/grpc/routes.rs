@@ -71,7 +71,9 @@ impl Service {
             () = leader.ended() => return Err(Status::failed_precondition("this master does not lead any more")),
         };
 
+        let open_ports = table.open_ports.changes_since_digest(request.open_ports_digest);
         let (feed, first) = RouteFeed::start(&server.newest().state, table, request.digests);
+        let first = TableUpdate { open_ports, ..first };
         let watch = Watch { server: server.clone(), leader, subscription, agent: agent.id.to_string(), feed };
 
         // The key is checked again before each update, because it can be revoked.

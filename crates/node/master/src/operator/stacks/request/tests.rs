@@ -70,6 +70,7 @@ impl Cluster {
             ip: None,
             forwarder_port: 2,
             architecture: None,
+            cluster_ip: None,
         };
         cluster.0.apply(Command::RegisterAgent(RegisterAgent {
             nonce: [1; 16],
