@@ -66,6 +66,11 @@ impl ClusterPorts {
                 let Ok(number) = u16::try_from(*port) else { continue };
                 let address =
                     service.published_addresses.get(port).and_then(|text| text.parse::<IpAddr>().ok());
+                // A container can send a packet for a loopback address to its bridge.
+                if address.is_some_and(|address| address.is_loopback()) {
+                    continue;
+                }
+
                 let address = address.filter(|address| !address.is_unspecified());
                 forwarded.insert(OpenPort { address, number, is_udp: false });
             }
@@ -284,8 +289,9 @@ mod tests {
     #[test]
     fn the_sets_have_the_addresses_of_agents_and_their_open_ports() {
         let mut route = mesarch_routes::Route::default();
-        route.service.published = vec![80, 81];
+        route.service.published = vec![80, 81, 82];
         route.service.published_addresses.insert(81, "192.0.2.1".to_owned());
+        route.service.published_addresses.insert(82, "127.0.0.1".to_owned());
         let mut routes = Table::default();
         routes.services.insert("shop/web".into(), route.into());
         routes
