@@ -66,8 +66,8 @@ pub(crate) enum Forbidden {
     )]
     Publishing(Role),
     #[error(
-        "Not authorized: the team {0} may not use the agent's network, which plain commands, Spark and MPI need. Use a \
-         Docker container with its own network, or ask an administrator for `mesarch team add {0} --agent-network`, \
+        "Not authorized: the team {0} may not use the agent's network, which plain commands, Spark and MPI need. Run a \
+         Docker image (`image`, `--image`), or ask an administrator for `mesarch team add {0} --agent-network`, \
          which trusts the team with all ports on that network"
     )]
     AgentNetwork(String),
@@ -75,6 +75,12 @@ pub(crate) enum Forbidden {
     Link(String),
     #[error("Not authorized: external networks need the permission manage_stacks for {0}")]
     Network(Role),
+    /// A new revision is allowed, but one that it replaces is not.
+    #[error(
+        "the deployed revision can start again during the update, so an administrator must deploy this change. For that \
+         revision: {0}"
+    )]
+    InDeployedRevision(Box<Self>),
     #[error("services.{0}: {1}")]
     InService(String, Box<Self>),
     /// One line for each refusal.

@@ -52,14 +52,11 @@ pub(crate) fn check_stack_change(
     ) {
         return Ok(());
     }
-    let check = |name: &str, template| {
-        check_template(permissions, state, stack_name, owner, template)
-            .map_err(|forbidden| forbidden.in_service(name))
-    };
+    let check = |template: &Template| check_template(permissions, state, stack_name, owner, template);
     let new = change.revision();
     Forbidden::check_all(new.iter().flat_map(|revision| &revision.services).map(|(name, spec)| {
         check_network(permissions, owner.0, spec).map_err(|forbidden| forbidden.in_service(name))?;
-        check(name, &spec.template)
+        check(&spec.template).map_err(|forbidden| forbidden.in_service(name))
     }))?;
     // Older revisions can start too: in repairs, and in all slots after an update has failed.
     let Some(stack) = stack else { return Ok(()) };
@@ -69,9 +66,13 @@ pub(crate) fn check_stack_change(
     {
         let resumed = (*change == StackChange::Resume).then(|| stack.revision());
         let in_use = service.revisions_in_use().chain(resumed).collect::<BTreeSet<_>>().into_iter();
-        in_use
-            .filter_map(|revision| stack.spec(name, revision))
-            .try_for_each(|spec| check(name, &spec.template))?;
+        for spec in in_use.filter_map(|revision| stack.spec(name, revision)) {
+            if let Err(cause) = check(&spec.template) {
+                let cause =
+                    if new.is_some() { Forbidden::InDeployedRevision(Box::new(cause)) } else { cause };
+                return Err(cause.in_service(name));
+            }
+        }
     }
     Ok(())
 }

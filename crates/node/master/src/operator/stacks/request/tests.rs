@@ -831,6 +831,7 @@ fn a_plain_command_needs_the_permission_of_its_team_or_the_consent_of_an_adminis
     cluster.0.apply(Command::Secure(SecurityChange::SetAgentNetwork("shop".into(), false)));
     let alice = cluster.user(&["shop"], &[]);
     cluster.expect(&alice, "a", Change::Restart("web".into()), "team add shop --agent-network");
+    cluster.expect(&alice, "a", deploy_container(|_| {}), "an administrator must deploy this change");
     cluster.expect(&alice, "b", plain(), "team add shop --agent-network");
     assert_eq!(cluster.missing("b", plain(), &[]), ["privilege:agent-network"]);
     cluster.expect(&alice, "b", deploy_container(|_| {}), "");
