@@ -76,10 +76,13 @@ fn host_names(state: &State, agents: Vec<&String>) -> String {
     first_few(agents.into_iter().map(|id| state.host_of(&id.as_str().into()).to_owned()))
 }
 
-fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
+pub(super) fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
     let mut notes = Vec::new();
+
+    // An unpublished UDP port has a warning of its own.
+    let internal = spec.template.ports.iter().filter(|port| !port.is_udp && port.address.is_none());
     let is_unpublished = |target: &u16| !spec.published.values().any(|published| published == target);
-    let closed = spec.template.ports.iter().filter(|port| port.is_container_only && !port.is_udp);
+    let closed = internal.clone().filter(|port| port.is_container_only);
     for target in port_ranges(closed.filter_map(|port| port.target).filter(is_unpublished)) {
         notes.push(format!(
             "port {target} is not published: only services reach it, by name; `{target}:{target}` publishes it, and \
@@ -88,8 +91,8 @@ fn differences_from_compose(spec: &ServiceSpec) -> Vec<String> {
     }
 
     let is_routed = traefik::has_objects(spec);
-    let internal = spec.template.agent_ports().filter(|port| port.address.is_none() && !is_routed);
-    for target in port_ranges(internal.filter_map(|port| port.target).filter(is_unpublished)) {
+    let on_agent = internal.filter(|port| !port.is_container_only && !is_routed);
+    for target in port_ranges(on_agent.filter_map(|port| port.target).filter(is_unpublished)) {
         notes.push(format!(
             "port {target} is not published: it gets a free port at its agent's address in the cluster, for all private \
              networks unless the agent has --cluster-networks; `{target}:{target}` or `mode: host` publishes it"

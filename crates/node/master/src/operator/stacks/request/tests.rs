@@ -26,6 +26,7 @@ use serde_json::{Value, json};
 
 use crate::operator::stacks::{
     inputs::describe,
+    network_plan::differences_from_compose,
     request::{Prepared, Translator, check_consents},
     volume_list::merge,
     volumes::{check_has_files, check_unused},
@@ -836,6 +837,21 @@ fn a_plain_command_needs_the_permission_of_its_team_or_the_consent_of_an_adminis
     assert_eq!(cluster.missing("b", plain(), &[]), ["privilege:agent-network"]);
     cluster.expect(&alice, "b", deploy_container(|_| {}), "");
     cluster.expect(&cluster.user(&["shop"], &["run_privileged_containers"]), "c", plain(), "");
+}
+
+#[test]
+fn the_plan_gives_no_advice_about_tcp_for_a_udp_port() {
+    for is_udp in [false, true] {
+        let mut cluster = Cluster::new();
+        let change = deploy_container(|web| {
+            web.ports.push(Port { target: 53, is_udp, ..Port::default() });
+            web.is_discoverable = true;
+        });
+        cluster.expect(&cluster.user(&["shop"], &[]), "a", change, "");
+
+        let spec = cluster.0.state.stack("a").unwrap().spec("web", 1).unwrap();
+        assert_eq!(differences_from_compose(spec).concat().contains("`53:53`"), !is_udp);
+    }
 }
 
 #[test]
