@@ -3,6 +3,7 @@
 source "$(dirname "$0")/service_cluster.sh"
 needs traefik 3
 needs postgres 2
+needs prometheus any
 
 hello=examples/command/compose.yml
 shop=examples/shop/compose.yml
@@ -158,6 +159,8 @@ deploy_shop_behind_traefik() {
 }
 
 update_drain_and_restart() {
+  # Traefik needs only its labels.
+  sed --in-place '/discovery: true/d' $shop
   IMAGE=shop:2 mesarch stack deploy $shop
 
   drained=$(agents_of shop web | tr ' ' '\n' | grep -v "$database" | tail -n 1)
@@ -184,7 +187,13 @@ check_links() {
   cat >blog.yml <<'END'
 name: blog
 services:
-  site: { image: shop:1, command: httpd -f -p 8080 -h /www, init: true, deploy: { update_config: { monitor: 1s } } }
+  site:
+    image: shop:1
+    command: httpd -f -p 8080 -h /www
+    init: true
+    ports: [8080]
+    deploy: { update_config: { monitor: 1s } }
+    x-mesarch: { discovery: true }
   reader: { image: shop:1, command: wget -q -O - site:8080, deploy: { mode: replicated-job }, depends_on: [site] }
 END
   bob stack deploy blog.yml
@@ -198,6 +207,24 @@ END
   done
   grep --quiet 'no response' stranger.out
   if grep accepting stranger.out; then false; fi
+}
+
+prometheus_target() { pick "it['data']['activeTargets'][0]['labels']['instance']" get http://127.0.0.1:9090/api/v1/targets; }
+
+check_discovery() {
+  : HAProxy and Prometheus find a container without labels, with the settings from the docs.
+  block haproxy how-to/service-network.md | sed 's/_3000._tcp.web.shop/_8080._tcp.site.blog/' >haproxy.cfg
+  spawn haproxy hub haproxy -db -f haproxy.cfg
+
+  block yaml how-to/service-network.md | sed -n '/^scrape_configs:/,$ { s/shop/blog/; s/.example.org//; p }' >prometheus.yml
+  echo "$token" >prometheus.token
+  cp examples/traefik/ca.pem .
+  spawn prometheus hub "${third_party[prometheus]}/bin/prometheus" --config.file=prometheus.yml --storage.tsdb.path=samples
+
+  eventually prints 'a page' get http://127.0.0.1
+  target=$(eventually prometheus_target)
+  prints 'a page' get "http://$target"
+  for server in haproxy prometheus; do kill_server $server; done
 }
 
 check_lost_rules() {
@@ -242,6 +269,7 @@ case_a_shop_with_its_database_loses_no_order_on_three_docker_engines() {
   update_drain_and_restart
   check_links
   stop_load
+  check_discovery
   check_lost_rules
 
   : No order is lost.
