@@ -4,6 +4,7 @@
 #   mesarch ca show >ops/examples/traefik/ca.pem
 #   MASTERS=masters.example.org TOKEN=$(cat traefik.token) mesarch stack deploy ops/examples/traefik/compose.yml --allow variable:TOKEN
 #
+# Deploy it outside of teams, whose containers do not reach the internal ports of services.
 # MASTERS is a name for all masters, which they have in --allowed-host. Without further settings, Traefik signs its own certificate.
 # Traefik also starts with a wrong token or an old ca.pem, and then has no routes: request a site after each deploy.
 # After `mesarch ca rotate`, write ca.pem and deploy again.
