@@ -76,6 +76,24 @@ END
   prints 'bad address' resolve prying private.example
 }
 
+case_a_team_reaches_only_the_operators_nameserver_on_its_agent() {
+  add_lan 1 1
+  ip -n a1 address add 10.0.0.53/32 dev lo
+  nameserver=(python3 "$repository/tests/system/scenarios/nameserver.py")
+  spawn daemon a1 "${nameserver[@]}" 10.0.0.11 wiki.example
+  spawn other a1 "${nameserver[@]}" 10.0.0.53 wiki.example
+  mount -t tmpfs settings /etc/docker
+  start_with_docker
+  echo '{ "dns": ["10.0.0.11"] }' >/etc/docker/daemon.json
+  add_teams
+  deploy alice <<<"  app: { $idle }"
+
+  eventually prints '(10\.0\.0\.1:' resolve app wiki.example
+  : The containers of jobs and frameworks ask without the forwarder.
+  prints Name: inside app nslookup -type=a wiki.example. 10.0.0.11
+  lacks Name: inside app sh -c 'timeout 3 nslookup -type=a wiki.example. 10.0.0.53 || true'
+}
+
 case_a_container_claims_the_address_of_its_neighbor_only_with_cap_add() {
   add_lan 1 1
   start_with_docker

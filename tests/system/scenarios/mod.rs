@@ -129,6 +129,7 @@ cases! {
     the_web_ui_links_to_no_task_on_the_host_of_a_master,
     a_check_follows_no_redirect_to_another_address,
     a_container_claims_the_address_of_its_neighbor_only_with_cap_add,
+    a_team_reaches_only_the_operators_nameserver_on_its_agent,
     the_name_of_a_service_never_resolves_outside,
 }
 

@@ -17,6 +17,7 @@ const RUN_WITHIN: Duration = Duration::from_secs(10);
 
 /// The file with the nameservers of the machine.
 const RESOLV_CONF: &str = "/etc/resolv.conf";
+const SYSTEMD_RESOLV_CONF: &str = "/run/systemd/resolve/resolv.conf";
 /// The C library ignores further nameservers.
 pub(crate) const NAMESERVERS_MAX: usize = 3;
 
@@ -148,8 +149,13 @@ impl Network {
 }
 
 /// The nameservers of the machine.
-pub(crate) async fn nameservers() -> Vec<IpAddr> {
+pub async fn nameservers() -> Vec<IpAddr> {
     parse_nameservers(&tokio::fs::read_to_string(RESOLV_CONF).await.unwrap_or_default())
+}
+
+/// The nameservers behind the stub of systemd-resolved, which Docker gives to containers in its place.
+pub async fn nameservers_behind_stub() -> Vec<IpAddr> {
+    parse_nameservers(&tokio::fs::read_to_string(SYSTEMD_RESOLV_CONF).await.unwrap_or_default())
 }
 
 fn parse_nameservers(text: &str) -> Vec<IpAddr> {

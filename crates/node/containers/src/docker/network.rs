@@ -8,7 +8,12 @@
 //! That would hide the service of this name from all stacks there. A container with a `hostname` therefore
 //! gets a private network.
 
-use std::{collections::HashMap, io, net::Ipv4Addr, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    io,
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
 use bollard::{
     Docker,
@@ -16,7 +21,7 @@ use bollard::{
     models::{ContainerCreateBody, HostConfig, Ipam, IpamConfig, NetworkCreateRequest},
     query_parameters::PruneNetworksOptionsBuilder,
 };
-use mesarch_forwarder::machine::{Network, routes};
+use mesarch_forwarder::machine::{self, Network, routes};
 use mesarch_mesos_api::{
     ports::{AgentAddresses, host_ports, is_isolated},
     team,
@@ -24,7 +29,9 @@ use mesarch_mesos_api::{
 use mesarch_proto::mesos::v1::TaskInfo;
 use tokio::time::{sleep, timeout};
 
-use super::{REMOVE_WITHIN, describe, is_missing, probe::BRIDGE_NAME, request::BRIDGE};
+use super::{
+    REMOVE_WITHIN, describe, is_missing, probe::BRIDGE_NAME, request::BRIDGE, service_dns::daemon_setting,
+};
 use crate::Settings;
 
 /// Prefix of the names of all these networks, which are also the names of their bridges.
@@ -121,6 +128,17 @@ pub(super) async fn apply(
     })?;
     host.network_mode = Some(name.clone());
     Ok(if is_private { Some(name) } else { None })
+}
+
+/// The nameservers that the operator has set for Docker or the machine. Loopback addresses are left out,
+/// because a container has its own loopback.
+pub async fn operator_nameservers() -> BTreeSet<IpAddr> {
+    let of_daemon = daemon_setting("dns").await.unwrap_or_default();
+    let mut addresses: BTreeSet<IpAddr> = of_daemon.iter().filter_map(|text| text.parse().ok()).collect();
+    addresses.extend(machine::nameservers().await);
+    addresses.extend(machine::nameservers_behind_stub().await);
+    addresses.retain(|address| !address.is_loopback());
+    addresses
 }
 
 /// Removes the private network of a removed container. If that fails, the creation of a later one removes it.

@@ -134,7 +134,7 @@ async fn setting(parameters: &[Parameter], key: &str) -> Vec<String> {
     if values.is_empty() { daemon_setting(key).await.unwrap_or_default() } else { values }
 }
 
-async fn daemon_setting(key: &str) -> Option<Vec<String>> {
+pub(super) async fn daemon_setting(key: &str) -> Option<Vec<String>> {
     let text = tokio::fs::read(DAEMON_SETTINGS).await.ok()?;
     let settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
     serde_json::from_value(settings.get(key)?.clone()).ok()

@@ -19,6 +19,7 @@ use std::{
 
 use mesarch_containers::{
     cgroup::{self, RunGroups},
+    network::operator_nameservers,
     users,
 };
 use mesarch_forwarder::machine::{IP, NFT, ToolError, nft};
@@ -206,7 +207,7 @@ async fn workload(runs: Vec<RunNetwork>, cluster: Option<ClusterPorts>) -> Workl
     // A run whose user does not exist fails to start.
     let with_id = |name: String| users::find(&name).ok().map(|user| (name, user.uid.as_raw()));
     let ids = spawn_blocking(move || names.into_iter().filter_map(with_id).collect::<BTreeMap<_, _>>()).await;
-    Workload { runs, user_ids: ids.unwrap_or_default(), cluster }
+    Workload { runs, user_ids: ids.unwrap_or_default(), cluster, nameservers: operator_nameservers().await }
 }
 
 /// Changes the rules of the machine.

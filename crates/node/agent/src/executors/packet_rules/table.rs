@@ -48,6 +48,8 @@ pub(super) struct Workload {
     pub(super) user_ids: BTreeMap<String, u32>,
     /// `None` while the agent has no routes.
     pub(super) cluster: Option<ClusterPorts>,
+    /// The nameservers of Docker and the machine.
+    pub(super) nameservers: BTreeSet<IpAddr>,
 }
 
 /// The part of the routes that the rules depend on.
@@ -182,6 +184,12 @@ fn container_rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
     let mut rules: Vec<Rule> =
         agents.iter().map(|agent| ("from_team_container", format!("{agent} goto to_agent"))).collect();
 
+    // A nameserver may run on an agent, such as a `dnsmasq` at the address of Docker's bridge.
+    for address in &workload.nameservers {
+        let to_address = format!("{} daddr {address}", family(*address));
+        rules.push(("to_agent", format!("{to_address} meta l4proto {{ tcp, udp }} th dport 53 return")));
+    }
+
     // The leader does not know all addresses of this machine.
     for port in workload.runs.iter().flat_map(|run| &run.ports).filter(|port| port.address.is_some()) {
         let mut to_port = format!("fib daddr type local {} dport {}", port.protocol(), port.number);
@@ -257,7 +265,11 @@ mod tests {
 
     fn workload(runs: Vec<RunNetwork>) -> Workload {
         let users = [("root", 0), ("www", 33), ("other", 34), ("shop", 2_000_000_007)];
-        Workload { runs, user_ids: users.map(|(name, id)| (name.to_owned(), id)).into(), cluster: None }
+        Workload {
+            runs,
+            user_ids: users.map(|(name, id)| (name.to_owned(), id)).into(),
+            ..Workload::default()
+        }
     }
 
     fn run(user: &str, is_of_team: bool, has_own_network: bool) -> RunNetwork {
