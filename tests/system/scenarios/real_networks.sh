@@ -77,15 +77,18 @@ END
 
 case_a_network_that_overlaps_the_addresses_of_names_is_reported() {
   start_with_engine --bip=172.17.0.1/16 --default-address-pool=base=198.18.0.0/15,size=16
-  deploy_web
-  eventually prints 'node1.* overlaps the network 198.18.0.0/16 .*--name-network' mesarch status
+  eventually prints 'node1.* overlaps the network 198.18.0.0/15 .*--name-network' mesarch status
+  deploy_web 8080:80
 
-  : The next forwarder uses another range.
-  mesarch stack rm shop --yes
-  eventually prints_nothing forwarder_of 1
+  : The forwarder takes another range when its containers have ended.
   kill_server a1
   start_agent 1 --no-limits --name-network=100.99.0.0/22
-  deploy_web
+  eventually prints 'drain the agent to apply --name-network' mesarch status
+  sed 's/deploy: {/& replicas: 0,/' shop.yml >stopped.yml
+  mesarch stack deploy stopped.yml --yes
+  eventually prints '100\.99\.0\.0/22' at a1 nft list ruleset
+  sed --in-place 's/deploy: {/& replicas: 1,/' shop.yml
+  mesarch stack deploy shop.yml --yes
   eventually prints 'a page' in_web timeout 10 wget -qO- http://web/
   eventually prints 'No problems' mesarch status
 

@@ -23,8 +23,8 @@ use crate::{
     connections, dns,
     handover::InheritedSockets,
     handshakes::{self, Queue},
-    machine::{Network, routes},
-    redirect::{Ports, Redirect, VirtualIpBlock, overlap_fault},
+    machine::Network,
+    redirect::{Ports, Redirect, VirtualIpBlock},
     shared::{Config, Shared, VirtualIps},
 };
 
@@ -225,7 +225,7 @@ async fn keep_names(
     wait_for_caller(shared).await;
     // The agent sends its settings before the table.
     let config = shared.config().and_then(|config| Some((config.settings.owner, config.name_network?)));
-    let Some((owner, range)) = config else {
+    let Some((owner, mut range)) = config else {
         report_dns_fault(shared, "the agent has sent no range for their addresses".to_owned());
         return std::future::pending().await;
     };
@@ -255,7 +255,14 @@ async fn keep_names(
                 tokio::select! {
                     () = watch_rule(shared, &redirect) => {}
                     () = check_queue => {}
-                    never = watch_networks(shared, range, block) => match never {},
+                    next = wait_for_other_range(shared, block) => range = next,
+                }
+
+                if !range.overlaps(block.network()) && !has_caller(shared) {
+                    // New containers wait for the next block. If the removal fails, they get the old one.
+                    shared.virtual_ips.send_replace(VirtualIps::NotTried);
+                    queue = None;
+                    let _ = redirect.remove().await;
                 }
             }
             // A container that starts without names never gets them, so a single failure does not count.
@@ -317,12 +324,30 @@ fn report_dns_fault(shared: &Shared, reason: String) {
     });
 }
 
-/// Reports an overlap with the addresses of names. Docker and VPNs add networks at any time.
-async fn watch_networks(shared: &Shared, range: Network, block: VirtualIpBlock) -> Infallible {
+/// Returns true if a container has the address of the resolver, or is about to get it.
+fn has_caller(shared: &Shared) -> bool {
+    let is_planned = has_local_caller(&shared.table.borrow());
+    is_planned || shared.containers.borrow().has_service_dns_user()
+}
+
+/// Waits until the agent has a range without the block, and no container uses the block. A running container
+/// cannot change its nameserver.
+async fn wait_for_other_range(shared: &Shared, block: VirtualIpBlock) -> Network {
+    let current = block.network();
     loop {
-        let fault = overlap_fault(range, block, &routes().await);
-        *shared.overlap_fault.lock() = fault;
-        sleep(RULE_INTERVAL).await;
+        sleep(RETRY_PAUSE).await;
+        let range = shared.config().and_then(|config| config.name_network);
+        let Some(range) = range.filter(|range| !range.overlaps(current)) else {
+            *shared.range_fault.lock() = None;
+            continue;
+        };
+        if !has_caller(shared) {
+            return range;
+        }
+
+        let fault =
+            format!("keeps {current} for running containers; drain the agent to apply --name-network");
+        *shared.range_fault.lock() = Some(fault);
     }
 }
 

@@ -215,7 +215,7 @@ async fn serve_agent(shared: &Shared, mut stream: UnixStream, settings: Settings
 fn status(shared: &Shared) -> Status {
     let mut faults = shared.faults.lock().clone();
     faults.peers = shared.peers.faults();
-    faults.general.extend(shared.overlap_fault.lock().clone());
+    faults.general.extend(shared.range_fault.lock().clone());
 
     if let Some(reason) = &*shared.dns_fault.lock() {
         faults.general.push(format!("gives containers no names, because {reason}"));

@@ -23,8 +23,6 @@ pub(crate) const REFUSED_MARK: u32 = 4250;
 /// Maximum number of DNS queries of one container in a second. Further ones are dropped, so that they cannot
 /// fill the socket.
 const QUERIES_PER_SECOND_MAX: u32 = 2000;
-/// A route with a shorter prefix is a default route, or a part of one, such as the 128.0.0.0/1 of a VPN.
-const NETWORK_PREFIX_MIN: u32 = 8;
 const TABLE_PREFIX: &str = "mesarch_";
 
 /// Reason why the rule cannot be installed.
@@ -45,7 +43,7 @@ impl VirtualIpBlock {
         Ipv4Addr::from_bits((self.0 << HOST_BITS) + offset)
     }
 
-    fn network(self) -> Network {
+    pub(crate) fn network(self) -> Network {
         Network { address: self.at(0), mask: u32::MAX << HOST_BITS }
     }
 
@@ -117,22 +115,6 @@ fn free_block(
         let own = block.network();
         routes.iter().filter(|route| route.overlaps(own)).map(|route| route.mask).max()
     })
-}
-
-/// Describes a network of the machine that overlaps the addresses of names. A container on such a network
-/// looks for them among its neighbors, so its packets never reach the rules.
-///
-/// The whole `range` counts, because Docker's next network from the same pool may cover the block.
-pub(crate) fn overlap_fault(range: Network, block: VirtualIpBlock, routes: &[Network]) -> Option<String> {
-    // A block outlasts a change of the range.
-    let names = if range.overlaps(block.network()) { range } else { block.network() };
-    let mut networks = routes.iter().filter(|route| route.mask.count_ones() >= NETWORK_PREFIX_MIN);
-    let network = networks.find(|network| network.overlaps(names))?;
-
-    Some(format!(
-        "uses {names} for the names of services, which overlaps the network {network} of Docker or the \
-         machine; set the agent's --name-network to an unused range, and reboot"
-    ))
 }
 
 /// The ports on which the forwarder serves containers.
@@ -264,25 +246,6 @@ mod tests {
         assert_eq!(chosen("198.18.0.0/16", &[], &routes).unwrap().cidr(), "198.18.12.0/22");
         assert_eq!(chosen("100.99.0.0/22", &[], &[]).unwrap().cidr(), "100.99.0.0/22");
         assert_eq!(chosen("198.18.4.0/22", &[first], &[]), None);
-    }
-
-    #[test]
-    fn a_network_among_the_addresses_of_names_is_a_fault_but_a_default_route_is_not() {
-        let network = |text: &str| Network::parse(text).unwrap();
-        let block = free_block(network("198.18.4.0/22"), VirtualIpBlock(0), &[], &[]).unwrap();
-        for (range, route, is_fault) in [
-            ("198.18.0.0/16", "198.18.0.0/15", true),
-            ("198.18.0.0/16", "198.18.0.0/24", true),
-            ("198.18.0.0/16", "198.0.0.0/8", true),
-            ("198.18.0.0/16", "198.19.0.0/16", false),
-            ("198.18.0.0/16", "128.0.0.0/1", false),
-            ("198.18.0.0/16", "0.0.0.0/0", false),
-            ("100.99.0.0/22", "198.18.0.0/16", true),
-        ] {
-            let fault = overlap_fault(network(range), block, &[network(route)]);
-            assert_eq!(fault.is_some(), is_fault, "{range} and {route}");
-            assert!(fault.is_none_or(|text| text.contains(route) && text.contains("--name-network")));
-        }
     }
 
     #[test]

@@ -128,8 +128,8 @@ pub(crate) struct Shared {
     pub(crate) dns_fault: Mutex<Option<String>>,
     /// The reason why handshakes do not wait for an instance.
     pub(crate) queue_fault: Mutex<Option<String>>,
-    /// The description of a network that overlaps the addresses of names.
-    pub(crate) overlap_fault: Mutex<Option<String>>,
+    /// The reason why the addresses of names are outside of the agent's range.
+    pub(crate) range_fault: Mutex<Option<String>>,
     pub(crate) handshakes: Handshakes,
     /// Number of connected agents.
     pub(crate) agent_connections: AtomicUsize,
@@ -165,7 +165,7 @@ impl Shared {
             containers: Default::default(),
             virtual_ips: Default::default(),
             queue_fault: Default::default(),
-            overlap_fault: Default::default(),
+            range_fault: Default::default(),
             handshakes: Default::default(),
             dns_fault: Default::default(),
             agent_connections: Default::default(),

@@ -45,6 +45,7 @@ use crate::{
         executor_tokens::ExecutorTokens,
         forwarder::{self, Supervisor},
         gpus::Gpus,
+        name_overlap::NameOverlap,
         obsolete_images::ObsoleteImages,
         packet_rules::{self, PacketRules, RuleSettings},
         program::ExecutorProgram,
@@ -216,11 +217,13 @@ impl Agent {
         } else {
             PacketRules::new(groups.clone())
         };
+        let name_overlap = watch::Sender::new(None);
         let probes = EngineProbes::new(
             self.settings.docker_socket.clone(),
             work_dir.clone(),
             rules.conditions.clone(),
             packet_rules.clone(),
+            NameOverlap { range: self.options.name_network, fault: name_overlap.clone() },
         );
         tasks.spawn("probes of the Docker Engine", probes.run());
         let progress = LoopProgress::default();
@@ -267,6 +270,7 @@ impl Agent {
             table,
             has_leader,
             faults: supervisor.faults.subscribe(),
+            name_overlap: name_overlap.subscribe(),
             nonce: self.checkpoint.nonce(),
             rules_unavailable,
         };

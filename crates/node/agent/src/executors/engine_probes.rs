@@ -18,6 +18,7 @@ use mesarch_containers::{
     data::ENGINE_FILE,
     probe::{self, EngineUnreachable, PacketRules},
 };
+use mesarch_forwarder::machine::routes;
 use mesarch_types::AgentCondition::{
     self, EngineDiskFull, EngineHangs, EngineStopped, NoEngine, PacketRulesMissing, RemapsUsers,
 };
@@ -29,7 +30,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::packet_rules;
+use super::{name_overlap::NameOverlap, packet_rules};
 use crate::{model::conditions::SharedConditions, work_dir::disk_space::disk_shortage};
 
 /// Maximum time for one probe.
@@ -50,6 +51,7 @@ pub(crate) struct EngineProbes {
     work_dir: PathBuf,
     conditions: SharedConditions,
     own_rules: packet_rules::PacketRules,
+    name_overlap: NameOverlap,
     /// Held while a thread waits for the engine's disk, so that a disk that hangs blocks only one thread.
     disk_lock: Arc<Mutex<()>>,
 }
@@ -73,8 +75,9 @@ impl EngineProbes {
         work_dir: PathBuf,
         conditions: SharedConditions,
         own_rules: packet_rules::PacketRules,
+        name_overlap: NameOverlap,
     ) -> Self {
-        Self { socket, work_dir, conditions, own_rules, disk_lock: Arc::default() }
+        Self { socket, work_dir, conditions, own_rules, name_overlap, disk_lock: Arc::default() }
     }
 
     pub(crate) async fn run(self) {
@@ -127,6 +130,7 @@ impl EngineProbes {
 
         let Some(settings) = probe::settings(&self.socket).await? else { return Ok(()) };
         self.conditions.set(RemapsUsers, settings.remaps_users.then_some("userns-remap"));
+        self.name_overlap.check(&settings.address_pools, &routes().await);
 
         let Some(root) = settings.data_root else { return Ok(()) };
         let guard = self.disk_lock.clone().lock_owned().await;
@@ -239,6 +243,7 @@ mod tests {
                 folder.path().to_owned(),
                 conditions.clone(),
                 Default::default(),
+                NameOverlap::default(),
             );
             (conditions, AbortOnDropHandle::new(tokio::spawn(probes.run())))
         };

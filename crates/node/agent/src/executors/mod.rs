@@ -7,6 +7,7 @@ pub(crate) mod executor_address;
 pub(crate) mod executor_tokens;
 pub(crate) mod forwarder;
 pub(crate) mod gpus;
+pub(crate) mod name_overlap;
 pub(crate) mod obsolete_images;
 pub(crate) mod packet_rules;
 pub(crate) mod program;

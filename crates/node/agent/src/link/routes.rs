@@ -22,6 +22,8 @@ pub(crate) struct RouteWatch {
     /// True from the first update of a stream until its end.
     pub(crate) has_leader: watch::Sender<bool>,
     pub(crate) faults: watch::Receiver<Faults>,
+    /// A further fault, which the agent finds even before a forwarder runs.
+    pub(crate) name_overlap: watch::Receiver<Option<String>>,
     pub(crate) nonce: [u8; 16],
     /// The reason why the agent keeps no packet rules.
     pub(crate) rules_unavailable: Option<&'static str>,
@@ -36,13 +38,16 @@ impl RouteWatch {
 
         let mut backoff = Backoff::up_to(PAUSE_MAX);
         loop {
-            let faults = Some(self.faults.borrow_and_update().clone());
+            let mut faults = self.faults.borrow_and_update().clone();
+            faults.general.extend(self.name_overlap.borrow_and_update().clone());
+
             tokio::select! {
-                ended = receive(leader, &self.table, &self.has_leader, self.nonce, self.rules_unavailable, faults) => {
+                ended = receive(leader, &self.table, &self.has_leader, self.nonce, self.rules_unavailable, Some(faults)) => {
                     tracing::debug!(error = ended.as_ref().err().map(Status::message), "the stream of routes has ended");
                     sleep(backoff.next()).await;
                 }
                 Ok(()) = self.faults.changed() => {}
+                Ok(()) = self.name_overlap.changed() => {}
             }
         }
     }

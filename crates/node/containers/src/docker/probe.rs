@@ -6,6 +6,7 @@ use std::{
 };
 
 use bollard::{errors::Error, models::SystemInfo};
+use mesarch_forwarder::machine::Network;
 use tokio::process::Command;
 
 use super::connect;
@@ -25,6 +26,8 @@ pub struct EngineSettings {
     pub data_root: Option<PathBuf>,
     /// True if it runs with `userns-remap`.
     pub remaps_users: bool,
+    /// The IPv4 ranges in its setting `default-address-pools`.
+    pub address_pools: Vec<Network>,
 }
 
 /// The state of the rules that Docker has added to the packet filter.
@@ -53,8 +56,14 @@ pub async fn settings(socket: &Path) -> Result<Option<EngineSettings>, EngineUnr
     let info = answer(async { connect(socket)?.info().await }.await)?;
     Ok(info.map(|info| EngineSettings {
         remaps_users: remaps_users(&info),
+        address_pools: address_pools(&info),
         data_root: info.docker_root_dir.map(PathBuf::from),
     }))
+}
+
+fn address_pools(engine: &SystemInfo) -> Vec<Network> {
+    let pools = engine.default_address_pools.iter().flatten();
+    pools.filter_map(|pool| Network::parse(pool.base.as_deref()?)).collect()
 }
 
 pub(super) fn remaps_users(engine: &SystemInfo) -> bool {
