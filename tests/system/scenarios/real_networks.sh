@@ -73,6 +73,14 @@ END
   : The connection of that probe may still count.
   prints '^\(5999\|6000\) stay' python3 quiet_clients.py connect 10.0.0.11 8080 7000
   eventually prints 'port 8080 its full share of 8000 connections.*LimitNOFILE' mesarch status
+
+  : An agent with a higher limit replaces the forwarder.
+  forwarder=$(forwarder_of 1)
+  prlimit --pid "$forwarder" --nofile=19000
+  kill_server a1
+  start_agent 1 --no-limits
+  eventually lacks "^$forwarder\$" forwarder_of 1
+  eventually prints '^1 stay' python3 quiet_clients.py connect 10.0.0.11 8080 1
 }
 
 case_a_network_that_overlaps_the_addresses_of_names_is_reported() {

@@ -106,7 +106,7 @@ impl Capacity {
         let by_memory = memory_bytes / 2 / CONNECTION_BYTES_MAX;
 
         let remedy = if by_files < by_memory {
-            "raise the agent's hard limit of open files (LimitNOFILE), and reboot"
+            "restart the agent with a higher hard limit of open files (LimitNOFILE)"
         } else {
             "add memory or agents"
         };

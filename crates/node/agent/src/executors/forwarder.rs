@@ -1,6 +1,7 @@
 //! Starts the forwarder when there are routes, passes them on, and collects its faults. The forwarder
 //! outlives the agent, like an executor, and exits by itself when its table is empty. The agent kills a
-//! forwarder that hangs. An agent that starts replaces a forwarder with another program than its own.
+//! forwarder that hangs. An agent that starts replaces a forwarder with another program than its own,
+//! or with a lower limit of open files.
 
 use std::{
     collections::BTreeSet,
@@ -95,9 +96,20 @@ impl Supervisor {
     }
 
     /// Returns the forwarder of an earlier agent process, if it runs another program than this agent would
-    /// start.
+    /// start, or may open fewer files.
     async fn find_outdated(&self, process: Option<&ProcessId>) -> Option<ProcessId> {
         let process = process.filter(|process| matches!(process.read_state(), Ok(ProcessState::Runs)))?;
+        if let Some(its_limit) = open_files_max(&process.pid.to_string()).await
+            && open_files_max("self").await.is_some_and(|own_limit| own_limit > its_limit)
+        {
+            tracing::warn!(
+                pid = process.pid,
+                "replacing the forwarder, which may open fewer files; its connections are reset within {} s",
+                HANDOVER_DRAIN.as_secs()
+            );
+            return Some(process.clone());
+        }
+
         let running = PathBuf::from(format!("/proc/{}/exe", process.pid));
         let program = self.program.clone();
         match spawn_blocking(move || is_same_program(&running, &program)).await.ok()? {
@@ -279,6 +291,13 @@ impl Supervisor {
             old != new
         });
     }
+}
+
+/// The hard limit of open files of the process with this name in `/proc`.
+async fn open_files_max(process: &str) -> Option<u64> {
+    let limits = tokio::fs::read_to_string(format!("/proc/{process}/limits")).await.ok()?;
+    let soft_and_hard = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
+    soft_and_hard.split_whitespace().nth(1)?.parse().ok()
 }
 
 fn fault_texts(faults: &Faults) -> Vec<String> {
