@@ -252,7 +252,7 @@ check_firewalls_are_reported() {
 
   at "a$database" nft 'flush chain t in; add rule t in iif mesarch0 ct state new drop'
   prints 'no response' mesarch exec shop_db.1 pg_isready -t 1 -h web
-  eventually prints 'gets no connections from containers' mesarch doctor
+  eventually prints 'gets no connections from containers, so they resolve no names' mesarch doctor
 
   at "a$database" nft 'flush chain t in'
   for node in 1 2 3; do eventually get "http://10.0.0.1$node:8000" >/dev/null; done

@@ -226,9 +226,9 @@ fn status(shared: &Shared) -> Status {
             .push(format!("accepts the connections of containers before their service does: {reason}"));
     }
     if shared.is_firewalled.load(Relaxed) {
-        faults
-            .general
-            .push("gets no connections from containers; allow input from the bridges mesarch*".to_owned());
+        let fault = "gets no connections from containers, so they resolve no names; allow input from the \
+                     bridges mesarch*, or from docker0 with --no-packet-rules";
+        faults.general.push(fault.to_owned());
     }
 
     let full =
