@@ -321,7 +321,7 @@ async fn containers_run_and_end(task_processing: tokio::process::Command) -> Res
     .await
 }
 
-/// The first task names a tag, and the second one also the digest that the first has reported.
+/// The first task names a tag, and the second one also its digest.
 async fn both_runtimes_have_files_and_digests(test: &mut Test) -> Result<()> {
     let tagged = format!("{}/box:latest", test.registry.address);
     let volumes = json!([{ "mode": "RO", "container_path": "/run/secrets/db",
@@ -338,10 +338,20 @@ async fn both_runtimes_have_files_and_digests(test: &mut Test) -> Result<()> {
         }
         let command = json!({ "value": "echo changed > /run/secrets/db; cat /run/secrets/db" });
         let (status, output) = test.run(&format!("files-{number}"), json!({}), container, command).await?;
-        ensure!(output == "word", "{status:?}: {output}");
-        images.push(format!("{tagged}@{}", status.labels.context("no digest")?.labels[0].value()));
+        ensure!(output == "word" && status.labels.is_none(), "{status:?}: {output}");
+
+        if number == 0 {
+            let names = test.engine.docker(&[
+                "image",
+                "inspect",
+                "--format={{range .RepoDigests}}{{.}} {{end}}",
+                &tagged,
+            ])?;
+            let repository = format!("{}/box@", test.registry.address);
+            let digest = names.split_whitespace().find_map(|name| name.strip_prefix(repository.as_str()));
+            images.push(format!("{tagged}@{}", digest.context("no digest")?));
+        }
     }
-    ensure!(images[1..].iter().all(|image| *image == images[1]), "{images:?}");
     Ok(())
 }
 

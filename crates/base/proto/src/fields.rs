@@ -165,9 +165,9 @@ impl<'a> TaskStatus<'a> {
         }
     }
 
-    /// The value of the first label with this key.
-    pub fn label(self, key: &str) -> Option<&'a str> {
-        labels(self.0, 12).find(|(found, _)| *found == key).map(|(_, value)| value)
+    /// `data`
+    pub fn data(self) -> Option<&'a [u8]> {
+        field(self.0, &[3])
     }
 
     /// `container_status.container_id`: the container of the executor, and the nested one of the task if it

@@ -23,6 +23,7 @@ pub mod budget;
 mod cluster_json;
 pub mod codec;
 pub mod fields;
+mod instance_report;
 pub mod json;
 pub mod required;
 pub mod wire;

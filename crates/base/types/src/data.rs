@@ -37,12 +37,6 @@ pub const COVERED_LABEL: &str = "mesarch.data.covered";
 /// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the
 /// image.
 pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
-/// Key of the label of TASK_RUNNING with the container paths of the task's anonymous volumes, separated by
-/// `, `. These are the declared ones, and each VOLUME of the image that no other mount covers. The label is
-/// absent if there are none.
-pub const ANONYMOUS_VOLUMES_LABEL: &str = "mesarch.anonymous_volumes";
-/// Key of the label of TASK_FAILED with the [name](MountRefusal::name) of a [`MountRefusal`].
-pub const REFUSED_LABEL: &str = "mesarch.data.refused";
 
 /// The host paths that belong to the machine, with everything below them.
 const SYSTEM_PATHS: [&str; 14] = [
@@ -97,22 +91,6 @@ pub enum MountRefusal {
 }
 
 impl MountRefusal {
-    /// The value of [`REFUSED_LABEL`].
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::NotOnAgent => "not_on_agent",
-            Self::LostFolder => "lost_folder",
-            Self::Mismatch => "mismatch",
-        }
-    }
-
-    /// The inverse of [`Self::name`].
-    pub fn from_name(name: &str) -> Option<Self> {
-        [Self::NotOnAgent, Self::LostFolder, Self::Mismatch]
-            .into_iter()
-            .find(|refusal| refusal.name() == name)
-    }
-
     /// Returns true if another agent might start the task without its data.
     pub fn protects_data(self) -> bool {
         match self {

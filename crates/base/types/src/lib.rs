@@ -87,16 +87,6 @@ pub const START_INTERVAL_LABEL: &str = "mesarch.start_interval_ms";
 /// spaces. An instance has it if its health check has no type. The executor then uses the HEALTHCHECK of the
 /// image, or else these ports.
 pub const CHECK_PORTS_LABEL: &str = "mesarch.check_ports";
-/// Key of the status label with the check that the executor has chosen: [`CHECK_OF_IMAGE`] or
-/// [`CHECK_OF_PORTS`].
-pub const CHOSEN_CHECK_LABEL: &str = "mesarch.check";
-/// Value of [`CHOSEN_CHECK_LABEL`] for the HEALTHCHECK of the image.
-pub const CHECK_OF_IMAGE: &str = "image";
-/// Value of [`CHOSEN_CHECK_LABEL`] for connections to the ports. Nobody wrote this check, so it never stops
-/// an instance.
-pub const CHECK_OF_PORTS: &str = "ports";
-/// Key of the status label that marks an end as caused by the machine or its Docker Engine.
-pub const INTERRUPTED_LABEL: &str = "mesarch.interrupted";
 /// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source
 /// SECRET. The `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be
 /// empty.
@@ -115,9 +105,5 @@ pub const SLOT_VARIABLE: &str = "MESARCH_SLOT";
 pub const HOST_VARIABLE: &str = "MESARCH_HOST";
 /// Environment variable that only the instances of jobs have, with their index in the run.
 pub const TASK_INDEX_VARIABLE: &str = "MESARCH_TASK_INDEX";
-/// Key of the status label with the digest under which a registry has the task's image, such as `sha256:…`.
-pub const IMAGE_DIGEST_LABEL: &str = "mesarch.image_digest";
 /// Key of the task label with the digest that a job runs if the pull of its tag fails.
 pub const LAST_DIGEST_LABEL: &str = "mesarch.last_digest";
-/// Key of the status label with the reason why a task runs the digest of [`LAST_DIGEST_LABEL`].
-pub const PULL_FAILURE_LABEL: &str = "mesarch.pull_failure";

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mesarch_containers::ImageCheck;
 use mesarch_proto::mesos::v1::{HealthCheck, Label, TaskInfo};
-use mesarch_types::{CHECK_OF_IMAGE, CHECK_OF_PORTS, CHECK_PORTS_LABEL, START_INTERVAL_LABEL};
+use mesarch_types::{CHECK_PORTS_LABEL, START_INTERVAL_LABEL};
 
 const START_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 /// Time that a program without a check has to open a port before it is reported as unhealthy, in seconds.
@@ -56,17 +56,6 @@ impl StackCheck {
         let defaults =
             HealthCheck { grace_period_seconds: Some(PORTS_START_PERIOD), ..HealthCheck::default() };
         Some(Self { source, check: with_timings(defaults, given), start_interval })
-    }
-}
-
-impl CheckSource {
-    /// The value of [`mesarch_types::CHOSEN_CHECK_LABEL`].
-    pub(super) fn label_value(&self) -> Option<&'static str> {
-        match self {
-            Self::Image => Some(CHECK_OF_IMAGE),
-            Self::Ports(_) => Some(CHECK_OF_PORTS),
-            Self::Task | Self::Nothing => None,
-        }
     }
 }
 

@@ -6,16 +6,12 @@ use bytes::Bytes;
 use mesarch_containers::{Ending, Running, data::mount_refusal, properties};
 use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::mesos::v1::{
-    CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, Label, Labels, NetworkInfo, TaskInfo,
-    TaskState, TaskStatus,
+    CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, NetworkInfo, TaskInfo, TaskState, TaskStatus,
     network_info::{IpAddress, Protocol},
     task_status::Reason,
 };
-use mesarch_types::{
-    CHOSEN_CHECK_LABEL, IMAGE_DIGEST_LABEL, INTERRUPTED_LABEL, PULL_FAILURE_LABEL,
-    data::{ANONYMOUS_VOLUMES_LABEL, REFUSED_LABEL},
-    user_namespace::USER_NAMESPACE_LABEL,
-};
+use mesarch_proto::report::{ChosenCheck, EndCause, InstanceReport};
+use mesarch_types::{SLOT_VARIABLE, data::MountRefusal};
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -25,9 +21,6 @@ use crate::{
     stack_check::{CheckSource, StackCheck},
     task_info::{kill_grace, millis},
 };
-
-/// Maximum length of the label with the paths of anonymous volumes, in bytes. The rest is cut off.
-const ANONYMOUS_VOLUMES_BYTES_MAX: usize = 512;
 
 /// A task that was launched and has not ended.
 #[derive(Debug)]
@@ -216,36 +209,35 @@ impl Task {
         };
 
         let reason = reason.map(|reason| reason as i32);
-        let mut status = TaskStatus { reason, limitation, ..self.status(state, Some(message)) };
-        let cause = match &ending {
-            Ok(ending) if ending.circumstances.is_some() => Some((INTERRUPTED_LABEL, "true")),
-            Ok(_) => None,
-            Err(error) => mount_refusal(error).map(|refusal| (REFUSED_LABEL, refusal.name())),
-        };
-        if let Some((key, value)) = cause {
-            let label = Label { key: key.to_owned(), value: Some(value.to_owned()) };
-            status.labels.get_or_insert_default().labels.push(label);
-        }
-        status
+        let data = self.data(state, end_cause(&ending));
+        TaskStatus { reason, limitation, data, ..self.status(state, Some(message)) }
     }
 
-    /// The labels with the facts that are known only from the image.
-    fn labels(&self) -> Option<Labels> {
-        let mut paths = self.running.anonymous_volumes.join(", ");
-        paths.truncate(paths.floor_char_boundary(ANONYMOUS_VOLUMES_BYTES_MAX));
-        let paths = if paths.is_empty() { None } else { Some(paths) };
-        let check = self.check_source.as_ref().and_then(CheckSource::label_value).map(str::to_owned);
+    fn is_instance(&self) -> bool {
+        let environment = self.info.command.iter().flat_map(|command| &command.environment);
+        environment.flat_map(|all| &all.variables).any(|variable| variable.name == SLOT_VARIABLE)
+    }
 
-        let values = [
-            (IMAGE_DIGEST_LABEL, self.running.image_digest.clone()),
-            (PULL_FAILURE_LABEL, self.running.pull_failure.clone()),
-            (ANONYMOUS_VOLUMES_LABEL, paths),
-            (CHOSEN_CHECK_LABEL, check),
-            (USER_NAMESPACE_LABEL, self.running.user_namespace.map(|namespace| namespace.name().to_owned())),
-        ];
-        let present = values.into_iter().filter(|(_, value)| value.is_some());
-        let labels: Vec<Label> = present.map(|(key, value)| Label { key: key.to_owned(), value }).collect();
-        if labels.is_empty() { None } else { Some(Labels { labels }) }
+    /// The `data` of an update, which only the scheduler of the task reads.
+    fn data(&self, state: TaskState, end_cause: EndCause) -> Option<Bytes> {
+        if !self.is_instance() {
+            return if state == TaskState::TaskRunning { self.running.details.clone() } else { None };
+        }
+
+        let check = match self.check_source {
+            Some(CheckSource::Image) => ChosenCheck::Image,
+            Some(CheckSource::Ports(_)) => ChosenCheck::Ports,
+            Some(CheckSource::Task | CheckSource::Nothing) | None => ChosenCheck::Unspecified,
+        };
+        let report = InstanceReport {
+            image_digest: self.running.image_digest.clone(),
+            pull_failure: self.running.pull_failure.clone(),
+            anonymous_volumes: self.running.anonymous_volumes.clone(),
+            engine_remaps_users: self.running.user_namespace.is_some(),
+            check: check as i32,
+            end_cause: end_cause as i32,
+        };
+        Some(report.into_data())
     }
 
     /// Creates an update.
@@ -257,8 +249,7 @@ impl Task {
             message,
             uuid: Some(Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes())),
             container_status: self.container_status(),
-            labels: self.labels(),
-            data: if is_running { self.running.details.clone() } else { None },
+            data: self.data(state, EndCause::Unspecified),
             // In the last updates, only a failed health check that has ended the task counts.
             healthy: if is_running || self.health_failure.is_some() { self.healthy } else { None },
             check_status: match &self.info.check {
@@ -287,6 +278,19 @@ impl Task {
             network_infos: if addresses.is_empty() { Vec::new() } else { vec![network] },
             ..Default::default()
         })
+    }
+}
+
+fn end_cause(ending: &std::io::Result<Ending>) -> EndCause {
+    match ending {
+        Ok(ending) if ending.circumstances.is_some() => EndCause::Interrupted,
+        Ok(_) => EndCause::Unspecified,
+        Err(error) => match mount_refusal(error) {
+            Some(MountRefusal::NotOnAgent) => EndCause::MountNotOnAgent,
+            Some(MountRefusal::LostFolder) => EndCause::LostFolder,
+            Some(MountRefusal::Mismatch) => EndCause::DataMismatch,
+            None => EndCause::Unspecified,
+        },
     }
 }
 

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use mesarch_agent_core::{ExecutorEvent, ExecutorUpdate, Input, Resume, Run, StartExecutor};
-use mesarch_proto::mesos::v1::{Label, Labels, TaskStatus};
-use mesarch_types::{TaskId, TaskState, UpdateUuid, data::ANONYMOUS_VOLUMES_LABEL};
+use mesarch_proto::{mesos::v1::TaskStatus, report::InstanceReport};
+use mesarch_types::{TaskId, TaskState, UpdateUuid};
 use prost::Message;
 
 use crate::{
@@ -99,13 +99,10 @@ impl World {
         }
         *now = state;
         let has_image = process.program.as_ref().is_some_and(|program| program.has_image);
-        let labels = (has_image && state == TaskState::Running).then(|| Labels {
-            labels: vec![Label {
-                key: ANONYMOUS_VOLUMES_LABEL.to_owned(),
-                value: Some(DATA_PATH.to_owned()),
-            }],
+        let data = (has_image && state == TaskState::Running).then(|| {
+            InstanceReport { anonymous_volumes: vec![DATA_PATH.to_owned()], ..Default::default() }.into_data()
         });
-        let status = TaskStatus { healthy, labels, ..TaskStatus::default() }.encode_to_vec().into();
+        let status = TaskStatus { healthy, data, ..TaskStatus::default() }.encode_to_vec().into();
         let update = ExecutorUpdate { task, uuid: UpdateUuid(uuid), state, status };
         process.unacknowledged.push(update.clone());
         if process.subscribed {

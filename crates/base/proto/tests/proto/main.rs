@@ -3,6 +3,7 @@
 mod budget;
 mod facts;
 mod fields;
+mod instance_report;
 mod json;
 mod oracle;
 mod random;

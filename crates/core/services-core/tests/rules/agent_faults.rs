@@ -1,7 +1,8 @@
 //! Faults of agents during a rollout.
 
 use mesarch_proto::{
-    mesos::v1::{Label, Labels, TaskStatus},
+    mesos::v1::TaskStatus,
+    report::{EndCause, InstanceReport},
     stack as pb,
 };
 use mesarch_state::{
@@ -9,9 +10,7 @@ use mesarch_state::{
     command::{ReactivateAgent, RecordUpdates, StatusUpdate},
     model::stack::Phase,
 };
-use mesarch_types::{
-    AgentCondition, INTERRUPTED_LABEL, Reason, Source, TaskState, UpdateUuid, data::MountRefusal,
-};
+use mesarch_types::{AgentCondition, Reason, Source, TaskState, UpdateUuid, data::MountRefusal};
 use prost::Message;
 
 use crate::{cluster::*, surveys::fail_start};
@@ -46,9 +45,8 @@ fn end_by_executor(cluster: &mut Cluster) {
 
 fn end_by_engine(cluster: &mut Cluster) {
     let task = cluster.task("db");
-    let labels = vec![Label { key: INTERRUPTED_LABEL.into(), value: Some("true".into()) }];
-    let status = TaskStatus { labels: Some(Labels { labels }), ..TaskStatus::default() };
-    cluster.simulation.report(&task, TaskState::Failed, status);
+    let report = InstanceReport { end_cause: EndCause::Interrupted as i32, ..Default::default() };
+    cluster.simulation.report(&task, TaskState::Failed, status_with(report, None));
 }
 
 fn end_by_full_disk(cluster: &mut Cluster) {

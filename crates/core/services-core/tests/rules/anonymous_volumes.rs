@@ -1,6 +1,6 @@
 //! The first slot keeps its anonymous volumes. They bind it once its service has had a single replica.
 
-use mesarch_proto::stack as pb;
+use mesarch_proto::{report::InstanceReport, stack as pb};
 use mesarch_services_core::Finding;
 use mesarch_state::{
     command::StackChange,
@@ -66,6 +66,18 @@ fn rule_12_only_the_first_of_several_replicas_keeps_its_anonymous_volumes() {
     assert_eq!(cluster.data_labels("db.1")[..2], [format!("local {id}"), format!("unbound {id}")]);
     assert!(cluster.data_labels("db.2").is_empty());
     assert_eq!(location(&cluster), None);
+}
+
+#[test]
+fn the_path_of_an_anonymous_volume_may_contain_a_comma() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[image(1)]).run(60);
+    let task = cluster.task("db");
+
+    let report =
+        InstanceReport { anonymous_volumes: vec!["/a, b".into(), "/c/".into()], ..Default::default() };
+    cluster.simulation.report(&task, TaskState::Running, status_with(report, Some(true)));
+    assert_eq!(cluster.stack().services["db"].anonymous_paths, ["/a, b", "/c"]);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_proto::{
     mesos::v1::{AgentInfo, TaskInfo, TaskStatus},
+    report::InstanceReport,
     stack as pb,
 };
 use mesarch_services_core::{
@@ -27,6 +28,10 @@ pub(crate) const SHOP: &str = "shop";
 
 pub(crate) fn time(text: &str) -> WallMillis {
     WallMillis(chrono::DateTime::parse_from_rfc3339(text).unwrap().timestamp_millis() as u64)
+}
+
+pub(crate) fn status_with(report: InstanceReport, healthy: Option<bool>) -> TaskStatus {
+    TaskStatus { data: Some(report.encode_to_vec().into()), healthy, ..TaskStatus::default() }
 }
 
 /// A service with a check. `crash` fails at once, `hang` never gets ready, `sick` is unhealthy, `exit`

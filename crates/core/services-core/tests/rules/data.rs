@@ -1,7 +1,8 @@
 //! An instance starts only where its data is.
 
 use mesarch_proto::{
-    mesos::v1::{Label, Labels, TaskStatus, command_info::Uri},
+    mesos::v1::{Label, Labels, command_info::Uri},
+    report::InstanceReport,
     stack as pb,
 };
 use mesarch_services_core::{
@@ -17,7 +18,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentId, TaskState,
-    data::{ANONYMOUS_VOLUMES_LABEL, DATA_LABEL_PREFIX, VolumeId},
+    data::{DATA_LABEL_PREFIX, VolumeId},
 };
 use serde_json::json;
 
@@ -68,13 +69,9 @@ impl Cluster {
     /// Starts the instances of `mute`, with an image that has a VOLUME. Returns the later starts and kills.
     pub(crate) fn start_with_image_volume(&mut self) -> Vec<String> {
         for task in self.tasks("").iter().filter(|task| task.state == TaskState::Staging) {
-            let label = Label { key: ANONYMOUS_VOLUMES_LABEL.into(), value: Some("/var/lib/db".into()) };
-            let labels = Some(Labels { labels: vec![label] });
-            self.simulation.report(
-                task,
-                TaskState::Running,
-                TaskStatus { labels, healthy: Some(true), ..Default::default() },
-            );
+            let report =
+                InstanceReport { anonymous_volumes: vec!["/var/lib/db".into()], ..Default::default() };
+            self.simulation.report(task, TaskState::Running, status_with(report, Some(true)));
         }
         self.run(60)
     }

@@ -2,11 +2,11 @@
 
 use mesarch_proto::{
     fields,
-    mesos::v1::{Label, Labels, TaskStatus},
+    report::{ChosenCheck, InstanceReport},
     stack as pb,
 };
 use mesarch_state::{command::StackChange, model::stack::Revision};
-use mesarch_types::{CHECK_OF_IMAGE, CHECK_OF_PORTS, CHECK_PORTS_LABEL, CHOSEN_CHECK_LABEL, TaskState};
+use mesarch_types::{CHECK_PORTS_LABEL, TaskState};
 use serde_json::json;
 
 use crate::cluster::*;
@@ -21,9 +21,8 @@ fn without_check(mut service: pb::Service) -> pb::Service {
 }
 
 /// Reports TASK_RUNNING from an executor that has chosen this check.
-fn report(cluster: &mut Cluster, prefix: &str, check: &str, healthy: Option<bool>) {
-    let labels = vec![Label { key: CHOSEN_CHECK_LABEL.into(), value: Some(check.into()) }];
-    let status = TaskStatus { healthy, labels: Some(Labels { labels }), ..TaskStatus::default() };
+fn report(cluster: &mut Cluster, prefix: &str, check: ChosenCheck, healthy: Option<bool>) {
+    let status = status_with(InstanceReport { check: check as i32, ..Default::default() }, healthy);
     let task = cluster.task(prefix);
     cluster.simulation.report(&task, TaskState::Running, status);
 }
@@ -109,11 +108,11 @@ fn rule_10_the_delay_can_be_never() {
 
 #[test]
 fn rule_10_the_check_of_an_image_stops_an_instance_and_that_of_the_ports_does_not() {
-    for (check, changes) in [(CHECK_OF_IMAGE, 2), (CHECK_OF_PORTS, 0)] {
+    for (check, changes) in [(ChosenCheck::Image, 2), (ChosenCheck::Ports, 0)] {
         let mut cluster = Cluster::with(&[in_docker(without_check(web("v1")), json!([]))]);
         report(&mut cluster, "web.1", check, Some(false));
         assert_eq!(ready(&cluster), 2);
-        assert_eq!(cluster.run(3600).len(), changes, "{check}");
+        assert_eq!(cluster.run(3600).len(), changes, "{check:?}");
     }
 }
 
@@ -121,11 +120,11 @@ fn rule_10_the_check_of_an_image_stops_an_instance_and_that_of_the_ports_does_no
 fn an_instance_waits_for_the_check_of_its_image_and_the_first_one_announces_it() {
     let mut cluster = Cluster::with(&[in_docker(without_check(web("mute")), json!([]))]);
     for slot in ["web.1", "web.2", "web.3"] {
-        report(&mut cluster, slot, CHECK_OF_IMAGE, None);
+        report(&mut cluster, slot, ChosenCheck::Image, None);
         cluster.run(10);
     }
     assert_eq!(ready(&cluster), 0);
-    report(&mut cluster, "web.2", CHECK_OF_IMAGE, Some(true));
+    report(&mut cluster, "web.2", ChosenCheck::Image, Some(true));
     assert_eq!(ready(&cluster), 1);
     let events = cluster.stack().events.iter();
     assert_eq!(events.filter(|event| event.message.starts_with("web: uses the HEALTHCHECK")).count(), 1);
@@ -137,7 +136,7 @@ fn rule_15_a_dependent_waits_for_the_check_of_the_image() {
     let depends_on = [("store".to_owned(), pb::Condition::Healthy as i32)].into();
     let mut cluster = Cluster::with(&[store, pb::Service { depends_on, ..web("v1") }]);
     for (healthy, expected) in [(None, 0), (Some(true), 3)] {
-        report(&mut cluster, "store.1", CHECK_OF_IMAGE, healthy);
+        report(&mut cluster, "store.1", ChosenCheck::Image, healthy);
         cluster.run(40);
         assert_eq!(cluster.stack().services["web"].instances.len(), expected);
     }

@@ -1,12 +1,9 @@
 //! Tags, digests, and registries that are down.
 
-use mesarch_proto::{
-    mesos::v1::{Label, Labels, TaskStatus},
-    stack as pb,
-};
+use mesarch_proto::{report::InstanceReport, stack as pb};
 use mesarch_services_core::{Inputs, PresentImages, Simulation, TagOutcome, check_tags, plan};
 use mesarch_state::command::StackChange;
-use mesarch_types::{IMAGE_DIGEST_LABEL, LAST_DIGEST_LABEL, PULL_FAILURE_LABEL, TaskState};
+use mesarch_types::{LAST_DIGEST_LABEL, TaskState};
 use serde_json::json;
 
 use crate::cluster::*;
@@ -23,10 +20,12 @@ fn app(always_pulls: bool, job: Option<pb::Job>) -> [pb::Service; 1] {
     [pb::Service { job, ..app }]
 }
 
-fn start(cluster: &mut Cluster, labels: &[(&str, &str)]) {
-    let labels = labels.iter().map(|&(key, value)| Label { key: key.into(), value: Some(value.into()) });
-    let labels = Some(Labels { labels: labels.collect() });
-    let status = TaskStatus { labels, healthy: Some(true), ..Default::default() };
+fn with_digest(digit: &str) -> InstanceReport {
+    InstanceReport { image_digest: Some(digest(digit)), ..Default::default() }
+}
+
+fn start(cluster: &mut Cluster, report: InstanceReport) {
+    let status = status_with(report, Some(true));
     let task = cluster.task("app");
     cluster.simulation.report(&task, TaskState::Running, status);
 }
@@ -41,7 +40,7 @@ fn rule_18_only_a_new_digest_replaces_an_instance_or_repeats_a_job() {
     for (always_pulls, is_job) in [(false, false), (false, true), (true, false), (true, true)] {
         let definition = app(always_pulls, is_job.then(pb::Job::default));
         let mut cluster = Cluster::with(&definition);
-        start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("a"))]);
+        start(&mut cluster, with_digest("a"));
         if is_job {
             finish(&mut cluster);
         }
@@ -71,7 +70,7 @@ fn outcome(cluster: &Cluster, pull: bool, answer: Result<Vec<String>, String>) -
 fn rule_18_the_registry_of_a_job_blocks_only_a_deploy_with_pull() {
     for (is_job, pull, is_refused) in [(true, false, false), (true, true, true), (false, false, true)] {
         let mut cluster = Cluster::with(&app(true, is_job.then(pb::Job::default)));
-        start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("a"))]);
+        start(&mut cluster, with_digest("a"));
 
         let outcome = outcome(&cluster, pull, Err("down".to_owned()));
         assert_eq!(matches!(outcome, TagOutcome::Refuse(_)), is_refused);
@@ -110,13 +109,13 @@ fn rule_18_a_run_falls_back_to_the_last_digest_but_a_new_release_does_not() {
     let definition = app(true, Some(pb::Job::default()));
     let mut cluster = Cluster::with(&definition);
     for digit in ["a", "b"] {
-        start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest(digit))]);
+        start(&mut cluster, with_digest(digit));
         finish(&mut cluster);
         cluster.change(StackChange::RunJob("app".into())).run(5);
         assert_eq!(last_digest(&cluster), Some(digest(digit)));
     }
 
-    start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("b")), (PULL_FAILURE_LABEL, "refused")]);
+    start(&mut cluster, InstanceReport { pull_failure: Some("refused".into()), ..with_digest("b") });
     let expected = format!("runs its last digest {}: refused", digest("b"));
     assert!(cluster.stack().events.iter().any(|event| event.message.contains(&expected)));
     finish(&mut cluster);
@@ -134,7 +133,7 @@ fn an_image_is_present_until_no_rollout_can_return_to_it() {
     let definition = app(false, None);
     let mut cluster = Cluster::with(&definition);
     assert!(PresentImages::of(cluster.state()).contains("docker.io/library/app:1"));
-    start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("a"))]);
+    start(&mut cluster, with_digest("a"));
     cluster.run(60);
 
     let task = cluster.task("app");
@@ -142,7 +141,7 @@ fn an_image_is_present_until_no_rollout_can_return_to_it() {
     assert_eq!(present(&cluster), [true, false]);
 
     cluster.change(cluster.deployment(&definition, true)).run(5);
-    start(&mut cluster, &[(IMAGE_DIGEST_LABEL, &digest("b"))]);
+    start(&mut cluster, with_digest("b"));
     assert_eq!(present(&cluster), [true, true]);
     cluster.run(60);
     assert_eq!(present(&cluster), [false, true]);

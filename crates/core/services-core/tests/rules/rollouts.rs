@@ -1,12 +1,13 @@
 //! Updates, rollbacks and repairs.
 
 use mesarch_proto::{
-    mesos::v1::{Label, Labels, TaskStatus},
+    mesos::v1::TaskStatus,
+    report::InstanceReport,
     stack::{self as pb, Update},
 };
 use mesarch_services_core::plan;
 use mesarch_state::{command::StackChange, model::stack::*};
-use mesarch_types::{IMAGE_DIGEST_LABEL, TaskState};
+use mesarch_types::TaskState;
 use serde_json::json;
 
 use crate::cluster::*;
@@ -273,13 +274,8 @@ fn rule_18_the_first_instance_fixes_the_digest() {
         let definition = [in_docker(web("mute"), json!([]))];
         let mut cluster = Cluster::with(&definition);
         assert_eq!(cluster.waits("web"), [WaitReason::Digest; 2]);
-        let labels =
-            Some(Labels { labels: vec![Label { key: IMAGE_DIGEST_LABEL.into(), value: Some(reported) }] });
-        cluster.simulation.report(
-            &cluster.task("web.1"),
-            TaskState::Running,
-            TaskStatus { labels, ..Default::default() },
-        );
+        let report = InstanceReport { image_digest: Some(reported), ..Default::default() };
+        cluster.simulation.report(&cluster.task("web.1"), TaskState::Running, status_with(report, None));
         cluster.run(0);
         assert_eq!(info(&cluster.task("web.3")).container.unwrap().docker.unwrap().image, image);
 
@@ -426,8 +422,8 @@ fn always_pulling(program: &str) -> [pb::Service; 1] {
 fn start_with_digest(cluster: &mut Cluster) -> (bool, bool) {
     cluster.run(5);
     let task = cluster.tasks("web").into_iter().find(|task| program(task) == "mute").unwrap();
-    let label = Label { key: IMAGE_DIGEST_LABEL.into(), value: Some(format!("sha256:{}", "a".repeat(64))) };
-    let status = TaskStatus { labels: Some(Labels { labels: vec![label] }), ..Default::default() };
+    let image_digest = Some(format!("sha256:{}", "a".repeat(64)));
+    let status = status_with(InstanceReport { image_digest, ..Default::default() }, None);
     cluster.simulation.report(&task, TaskState::Running, status);
     let docker = info(&task).container.unwrap().docker.unwrap();
     (docker.image.contains('@'), docker.force_pull_image())

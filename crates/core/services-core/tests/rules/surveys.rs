@@ -1,16 +1,13 @@
 //! Agents that cannot look for data, that refuse it, or that have a further copy.
 
-use mesarch_proto::mesos::v1::{Label, Labels, TaskStatus};
+use mesarch_proto::report::{EndCause, InstanceReport};
 use mesarch_services_core::{Finding, find_conflicts, remaining_copy};
 use mesarch_state::{
     Command,
     command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
     model::stack::Location,
 };
-use mesarch_types::{
-    Reason, Source, TaskState, UpdateUuid,
-    data::{MountRefusal, REFUSED_LABEL},
-};
+use mesarch_types::{Reason, Source, TaskState, UpdateUuid, data::MountRefusal};
 use prost::Message;
 use serde_json::json;
 
@@ -84,10 +81,13 @@ fn rule_19_the_copy_in_the_backup_does_not_win_against_an_agent_that_could_not_l
 /// Fails the start of `db`, and runs until the next attempt.
 pub(crate) fn fail_start(cluster: &mut Cluster, refusal: Option<MountRefusal>) {
     let task = cluster.task("db");
-    let label =
-        refusal.map(|refusal| Label { key: REFUSED_LABEL.into(), value: Some(refusal.name().into()) });
-    let labels = Vec::from_iter(label);
-    let status = TaskStatus { labels: Some(Labels { labels }), ..TaskStatus::default() };
+    let cause = match refusal {
+        Some(MountRefusal::NotOnAgent) => EndCause::MountNotOnAgent,
+        Some(MountRefusal::LostFolder) => EndCause::LostFolder,
+        Some(MountRefusal::Mismatch) => EndCause::DataMismatch,
+        None => EndCause::Unspecified,
+    };
+    let status = status_with(InstanceReport { end_cause: cause as i32, ..Default::default() }, None);
     let update = StatusUpdate {
         framework: task.framework,
         task: task.spec.id,

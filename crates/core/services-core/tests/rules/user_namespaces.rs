@@ -1,9 +1,6 @@
 //! The user namespaces of containers and volumes.
 
-use mesarch_proto::{
-    mesos::v1::{Label, Labels, TaskStatus},
-    stack as pb,
-};
+use mesarch_proto::{report::InstanceReport, stack as pb};
 use mesarch_services_core::{UserNamespaces, plan};
 use mesarch_state::{
     Command,
@@ -11,11 +8,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentCondition, TaskState,
-    data::ANONYMOUS_VOLUMES_LABEL,
-    user_namespace::{
-        USER_NAMESPACE_LABEL,
-        UserNamespace::{self, Host, Remapped},
-    },
+    user_namespace::UserNamespace::{self, Host, Remapped},
 };
 use serde_json::json;
 
@@ -60,13 +53,12 @@ fn running(db: pb::Service, engine_remaps: bool) -> Cluster {
     cluster.deploy(&[db]).run(5);
     let task = cluster.task("db");
 
-    let mut labels = vec![Label { key: ANONYMOUS_VOLUMES_LABEL.into(), value: Some("/var/lib/db".into()) }];
-    if engine_remaps {
-        let of_task = info(&task).labels.unwrap().labels;
-        labels.extend(of_task.into_iter().filter(|label| label.key == USER_NAMESPACE_LABEL));
-    }
-    let status = TaskStatus { labels: Some(Labels { labels }), healthy: Some(true), ..Default::default() };
-    cluster.simulation.report(&task, TaskState::Running, status);
+    let report = InstanceReport {
+        anonymous_volumes: vec!["/var/lib/db".into()],
+        engine_remaps_users: engine_remaps,
+        ..Default::default()
+    };
+    cluster.simulation.report(&task, TaskState::Running, status_with(report, Some(true)));
     cluster.run(60);
     cluster
 }

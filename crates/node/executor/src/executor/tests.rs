@@ -28,7 +28,8 @@ use mesarch_proto::mesos::v1::{
     task_status::Reason,
     value::Scalar,
 };
-use mesarch_types::data::{EXTERNAL_LABEL, REFUSED_LABEL};
+use mesarch_proto::report::{EndCause, InstanceReport};
+use mesarch_types::{SLOT_VARIABLE, data::EXTERNAL_LABEL};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::UnixListener,
@@ -197,18 +198,21 @@ async fn a_program_that_does_not_exist_never_runs() {
     let last = script.command_states(&[TaskStarting, TaskFailed]).await;
     let message = "The command cannot be started: /no/such: No such file or directory (os error 2)";
     assert_eq!((last.message.as_deref(), last.reason()), (Some(message), Reason::ContainerLaunchFailed));
-    assert_eq!(last.labels, None);
+    assert_eq!(last.data, None, "only instances have a report");
     script.ends().await;
 }
 
 #[tokio::test]
-async fn a_start_without_its_data_is_labeled_as_refused() {
+async fn a_start_without_its_data_is_reported_as_refused() {
     let labels = vec![Label { key: EXTERNAL_LABEL.into(), value: Some("missing".into()) }];
-    let info = TaskInfo { labels: Some(Labels { labels }), ..task("t", "true") };
+    let mut info = TaskInfo { labels: Some(Labels { labels }), ..task("t", "true") };
+    let environment = serde_json::json!({ "variables": [{ "name": SLOT_VARIABLE, "value": "1" }] });
+    info.command.as_mut().unwrap().environment = serde_json::from_value(environment).unwrap();
     let mut script = Script::command(info).await;
 
     let last = script.command_states(&[TaskStarting, TaskFailed]).await;
-    assert_eq!(last.labels.unwrap().labels[0].key, REFUSED_LABEL);
+    let report = InstanceReport { end_cause: EndCause::DataMismatch as i32, ..InstanceReport::default() };
+    assert_eq!(last.data, Some(report.into_data()));
     script.ends().await;
 }
 

@@ -20,10 +20,11 @@ const FIRST_SLOT: SlotId = SlotId { run: 0, number: 1 };
 
 impl ApplyContext<'_> {
     /// Records that an instance has started with anonymous volumes at `paths`.
-    pub(super) fn record_anonymous_volumes(&mut self, task: &Task, paths: &str) -> Option<()> {
+    pub(super) fn record_anonymous_volumes(&mut self, task: &Task, paths: &[String]) -> Option<()> {
         let stack = self.state.stack_of(&task.framework)?.clone();
         let (name, instance) = stack.instance(&task.spec.id)?;
-        let mut notice = first_notice(&stack, name, instance, paths);
+        let list = paths.join(", ");
+        let mut notice = first_notice(&stack, name, instance, &list);
         let mut unbound_copy = stack.services.get(name)?.unbound_copy.clone();
         let is_kept = instance.keeps_anonymous_volumes;
 
@@ -33,7 +34,7 @@ impl ApplyContext<'_> {
             let began_unbound =
                 fields::TaskInfo(&task.spec.info).labels().any(|(key, _)| key == UNBOUND_LABEL);
             if !began_unbound || must_bind(&stack, name) {
-                notice = Some(self.bind_first_slot(&stack, name, copy, paths));
+                notice = Some(self.bind_first_slot(&stack, name, copy, &list));
                 unbound_copy = None;
             } else if instance.retirement.is_none() {
                 unbound_copy = Some(copy);
@@ -48,7 +49,7 @@ impl ApplyContext<'_> {
         service.unbound_copy = unbound_copy;
         if is_kept {
             service.anonymous_paths =
-                paths.split(", ").map(|path| path.trim_end_matches('/').to_owned()).collect();
+                paths.iter().map(|path| path.trim_end_matches('/').to_owned()).collect();
         }
         if let Some(notice) = &notice {
             stack.record_progress(at, name, notice);

@@ -4,13 +4,12 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesarch_proto::{fields, mesos::v1::TaskInfo};
-use mesarch_types::{
-    AgentId, CHECK_OF_IMAGE, CHECK_OF_PORTS, CHOSEN_CHECK_LABEL, CommandStamp, FrameworkId,
-    IMAGE_DIGEST_LABEL, Millis, PULL_FAILURE_LABEL, Reason, TaskState,
-    data::{ANONYMOUS_VOLUMES_LABEL, MountRefusal, REFUSED_LABEL},
-    user_namespace::USER_NAMESPACE_LABEL,
+use mesarch_proto::{
+    fields,
+    mesos::v1::TaskInfo,
+    report::{ChosenCheck, EndCause, InstanceReport},
 };
+use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Reason, TaskState, data::MountRefusal};
 use prost::Message;
 
 use super::{interruptions, stalls};
@@ -136,6 +135,7 @@ impl ApplyContext<'_> {
             stack.update_instance(at, &task, is_reachable, silence, &host);
         }
 
+        // This comes last, because it drops the report of the instance.
         if let Some(uuid) = task.pending().and_then(|update| update.uuid) {
             let item =
                 Acknowledgement { framework: task.framework, agent: task.agent, task: task.spec.id, uuid };
@@ -145,37 +145,37 @@ impl ApplyContext<'_> {
 
     /// Records what the first TASK_RUNNING of an instance tells about its image and its data.
     fn record_start(&mut self, task: &Task) -> Option<()> {
-        let report = task.reported_by_agent().filter(|report| report.state == TaskState::Running)?;
+        let update = task.reported_by_agent().filter(|update| update.state == TaskState::Running)?;
         let stack = self.state.stack_of(&task.framework)?.clone();
         let (name, instance) = stack.instance(&task.spec.id).filter(|(_, instance)| !instance.has_run)?;
 
-        let status = fields::TaskStatus(&report.status);
-        let paths = status.label(ANONYMOUS_VOLUMES_LABEL).map(short_line);
-        if status.label(USER_NAMESPACE_LABEL).is_some() {
-            self.record_user_namespace(&stack, name, instance, paths.is_some());
+        let report = InstanceReport::of_status(&update.status);
+        let has_anonymous_volumes = !report.anonymous_volumes.is_empty();
+        if report.engine_remaps_users {
+            self.record_user_namespace(&stack, name, instance, has_anonymous_volumes);
         }
         self.record_use(&stack, name, instance);
-        let announces_check = status.label(CHOSEN_CHECK_LABEL) == Some(CHECK_OF_IMAGE)
-            && stack.services.get(name)?.is_first_start(instance);
+        let announces_check =
+            report.check() == ChosenCheck::Image && stack.services.get(name)?.is_first_start(instance);
         let is_first_slot = instance.slot == SlotId { run: 0, number: 1 };
         let image = stack.spec(name, instance.revision)?.template.image_key;
         let is_job = instance.slot.run > 0;
         let revision = instance.revision;
         // Otherwise the change would copy the stack.
         drop(stack);
-        if let Some(paths) = &paths {
-            self.record_anonymous_volumes(task, paths);
+        if has_anonymous_volumes {
+            self.record_anonymous_volumes(task, &report.anonymous_volumes);
         }
 
         let at = self.at;
         let stack = self.stack_mut_of(&task.framework)?;
         stack.continue_uses(name, revision);
-        let digest = status.label(IMAGE_DIGEST_LABEL).filter(|digest| is_digest(digest));
+        let digest = report.image_digest.as_deref();
         stack.digests.entry(image).or_insert_with(|| digest.map(str::to_owned));
         if is_job && let Some(digest) = digest {
             let last = LastImage { key: image, digest: digest.to_owned(), agent: task.agent.clone() };
             stack.service_mut(name)?.last_image = Some(last);
-            if let Some(failure) = status.label(PULL_FAILURE_LABEL).map(short_line) {
+            if let Some(failure) = &report.pull_failure {
                 stack.record_progress(at, name, &format!("runs its last digest {digest}: {failure}"));
             }
         }
@@ -189,7 +189,7 @@ impl ApplyContext<'_> {
         let instance = Arc::make_mut(stack.service_mut(name)?.instances.get_mut(&task.spec.id)?);
         instance.has_run = true;
         instance.started_at = Some(at.now);
-        instance.keeps_anonymous_volumes &= paths.is_some();
+        instance.keeps_anonymous_volumes &= has_anonymous_volumes;
         Some(())
     }
 
@@ -230,13 +230,12 @@ impl Stack {
     ) -> Option<()> {
         let id = &task.spec.id;
         let (name, before) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
-        let report = task.reported_by_agent();
-        let status = fields::TaskStatus(report.map_or(&[][..], |report| &report.status));
-        let result = if task.pending().is_some() { status.healthy() } else { None };
+        let status = task.reported_by_agent().map_or(&[][..], |update| &update.status);
+        let result = if task.pending().is_some() { fields::TaskStatus(status).healthy() } else { None };
         let is_healthy = result.or(before.is_healthy);
         let unhealthy_since = match result {
             None => before.unhealthy_since,
-            Some(false) if status.label(CHOSEN_CHECK_LABEL) != Some(CHECK_OF_PORTS) => {
+            Some(false) if InstanceReport::of_status(status).check() != ChosenCheck::Ports => {
                 before.unhealthy_since.or(Some(at.now))
             }
             Some(_) => None,
@@ -444,7 +443,12 @@ fn is_failed_start(instance: &Instance, task: &Task) -> bool {
 }
 
 fn mount_refusal(task: &Task) -> Option<MountRefusal> {
-    MountRefusal::from_name(fields::TaskStatus(&task.forwarded()?.status).label(REFUSED_LABEL)?)
+    match InstanceReport::of_status(&task.forwarded()?.status).end_cause() {
+        EndCause::MountNotOnAgent => Some(MountRefusal::NotOnAgent),
+        EndCause::LostFolder => Some(MountRefusal::LostFolder),
+        EndCause::DataMismatch => Some(MountRefusal::Mismatch),
+        EndCause::Unspecified | EndCause::Interrupted => None,
+    }
 }
 
 /// Puts an agent at the end of the agents that a slot has tried.
@@ -472,20 +476,11 @@ fn slots_with_other_use(state: &State, change: &Change) -> Option<Vec<SlotKey>> 
     Some(runs.map(|run| (stack.name.clone(), name.to_owned(), SlotId { run, number })).collect())
 }
 
-/// An agent reports the digest, and it becomes a part of the image's name on other agents.
-fn is_digest(text: &str) -> bool {
-    text.strip_prefix("sha256:")
-        .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit()))
-}
-
 /// The message of the task's last status, as one short line.
 fn last_message(task: &Task) -> String {
     let last = task
         .forwarded()
         .map(|report| fields::TaskStatus(&report.status).message().unwrap_or(&report.message));
-    short_line(last.filter(|message| !message.is_empty()).unwrap_or("the agent names no reason"))
-}
-
-fn short_line(text: &str) -> String {
+    let text = last.filter(|message| !message.is_empty()).unwrap_or("the agent names no reason");
     text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].replace(char::is_control, " ")
 }

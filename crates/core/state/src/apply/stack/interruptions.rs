@@ -1,8 +1,8 @@
 //! Tells the failures of a program from *interruptions*: ends of instances that an agent or a user has
 //! caused. An interruption says nothing about a revision, so it must not fail a rollout.
 
-use mesarch_proto::fields;
-use mesarch_types::{INTERRUPTED_LABEL, Millis, Reason, TaskState};
+use mesarch_proto::report::{EndCause, InstanceReport};
+use mesarch_types::{Millis, Reason, TaskState};
 
 use crate::model::{
     Task,
@@ -34,7 +34,7 @@ pub(super) fn is_interruption(instance: &Instance, task: &Task) -> bool {
     // A reboot is reported as the end of the executor.
     task.forwarded().is_some_and(|last| {
         matches!(last.reason, Some(Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout))
-            || fields::TaskStatus(&last.status).label(INTERRUPTED_LABEL).is_some()
+            || InstanceReport::of_status(&last.status).end_cause() == EndCause::Interrupted
     })
 }
 
