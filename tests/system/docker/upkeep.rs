@@ -9,7 +9,6 @@ use anyhow::{Context, Result, ensure};
 use mesarch_client::builders::is_terminal;
 use mesarch_client::v1::{TaskState, TaskStatus};
 use mesarch_testkit::wait_for;
-use mesarch_types::SLOT_VARIABLE;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -46,6 +45,47 @@ impl Test {
     async fn expect_no_container(&self) -> Result<()> {
         let list = async || self.engine.docker(&["ps", "--all", "--quiet"]).ok().filter(String::is_empty);
         wait_for("the removal of the container", list).await.map(drop)
+    }
+
+    /// Deploys a stack with one instance of [`SERVER`], and returns its process id.
+    async fn start_service(&self, stack: &str) -> Result<String> {
+        let web = json!({ "image": "box", "entrypoint": ["sh", "-c", SERVER], "network_mode": "host",
+            "deploy": { "update_config": { "monitor": "0s" } } });
+        let file = self.cluster.dir().join("service.yml").display().to_string();
+        fs::write(&file, json!({ "name": stack, "services": { "web": web } }).to_string())?;
+        let ended =
+            command::run(&self.cluster.addresses().join(","), &["stack", "deploy", file.as_str()]).await?;
+        ensure!(ended.status == 0, "{ended:?}");
+
+        let container = self.engine.docker(&["ps", "--quiet", "--latest"])?;
+        Ok(self
+            .engine
+            .docker(&["inspect", "--format", "{{.State.Pid}}", container.trim()])?
+            .trim()
+            .to_owned())
+    }
+
+    async fn remove_service(&self, stack: &str) -> Result<()> {
+        let ended =
+            command::run(&self.cluster.addresses().join(","), &["stack", "rm", stack, "--yes"]).await?;
+        ensure!(ended.status == 0, "{ended:?}");
+        self.expect_no_container().await
+    }
+
+    /// The messages of the failed instances of a stack.
+    async fn failures_of(&self, stack: &str) -> Result<String> {
+        let reply =
+            mesarch_client::operator::get(&self.cluster.addresses()[0], "/v1/tasks?state=failed").await?;
+        let list: Value = serde_json::from_slice(&reply.body)?;
+        let tasks = list["items"].as_array().with_context(|| format!("no list of tasks: {list}"))?;
+        let of_stack =
+            tasks.iter().filter(|task| task["id"].as_str().is_some_and(|id| id.starts_with(stack)));
+        Ok(of_stack.filter_map(|task| task["reason"].as_str()).collect())
+    }
+
+    async fn expect_failure(&self, stack: &str, text: &str) -> Result<()> {
+        let failure = async || self.failures_of(stack).await.ok().filter(|failures| failures.contains(text));
+        wait_for("the failure of the instance", failure).await.map(drop)
     }
 
     fn image(&self, tag: &str) -> String {
@@ -89,28 +129,14 @@ impl Test {
     }
 }
 
-/// The command of a task that the executor takes for an instance of a service. It obeys SIGTERM with the
-/// status 0.
-fn service() -> Value {
-    let variables = json!({ "variables": [{ "name": SLOT_VARIABLE, "value": "1" }] });
-    json!({ "value": "trap 'exit 0' TERM; while :; do sleep 0.1; done", "environment": variables })
-}
+/// A program that obeys SIGTERM with the status 0.
+const SERVER: &str = "trap 'exit 0' TERM; while :; do sleep 0.1; done";
 
 #[test]
 #[ignore = "system: needs root and Docker"]
 fn a_task_ends_with_its_container_while_the_engine_is_away() -> Result<()> {
     in_private_network(async {
         let mut test = Test::start(Engine::start(None).await?, &[]).await?;
-        let task = test.start_task("survivor", json!({}), service()).await?;
-        let pid = test.inspect(&task, "{{.State.Pid}}")?.parse()?;
-        test.engine.daemon.stop().await?;
-        let early = tokio::time::timeout(Duration::from_secs(7), test.update(is_terminal)).await;
-        ensure!(early.is_err(), "the container still runs: {early:?}");
-        send(pid, Signal::KILL)?;
-        test.expect_end(TaskState::TaskFailed, "Docker Engine of its agent was stopped or did not").await?;
-        test.restart_agent()?;
-        test.engine.daemon.start().await?;
-        test.expect_no_container().await?;
 
         // A task that is no service keeps its result.
         let command = json!({ "value": "trap 'exit 3' TERM; echo ready; while :; do sleep 0.1; done" });
@@ -123,13 +149,30 @@ fn a_task_ends_with_its_container_while_the_engine_is_away() -> Result<()> {
         test.engine.daemon.flags.clear();
         test.engine.daemon.start().await?;
         test.expect_end(TaskState::TaskFailed, "exited with status 3 while the Docker Engine").await?;
+        test.expect_no_container().await?;
+        test.scheduler.calls().teardown().await?;
+
+        test.engine.daemon.stop().await?;
+        test.engine.daemon.flags.push("--live-restore");
+        test.engine.daemon.start().await?;
+        let pid = test.start_service("survivor").await?;
+        test.engine.daemon.stop().await?;
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        let early = test.failures_of("survivor").await?;
+        ensure!(early.is_empty(), "the container still runs: {early}");
+        send(pid.parse()?, Signal::KILL)?;
+        test.expect_failure("survivor", "Docker Engine of its agent was stopped or did not").await?;
+        test.restart_agent()?;
+        test.engine.daemon.flags.clear();
+        test.engine.daemon.start().await?;
+        test.remove_service("survivor").await?;
 
         // Without live-restore, the engine stops its containers.
-        test.start_task("stopped", json!({}), service()).await?;
+        test.start_service("stopped").await?;
         test.engine.daemon.stop().await?;
-        test.expect_end(TaskState::TaskFailed, "the Docker Engine of its agent was stopped").await?;
+        test.expect_failure("stopped", "the Docker Engine of its agent was stopped").await?;
         test.engine.daemon.start().await?;
-        test.expect_no_container().await
+        test.remove_service("stopped").await
     })
 }
 
@@ -195,7 +238,7 @@ async fn write_after_restart(test: &mut Test, task: &RunningTask) -> Result<()> 
 async fn expect_log(test: &mut Test, id: &str, parameters: &[(&str, &str)], expected: &str) -> Result<()> {
     let parameters: Vec<Value> =
         parameters.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect();
-    let task = test.start_task(id, json!({ "parameters": parameters }), service()).await?;
+    let task = test.start_task(id, json!({ "parameters": parameters }), json!({ "value": SERVER })).await?;
     let found = test.inspect(&task, "{{.HostConfig.LogConfig.Type}} {{.HostConfig.LogConfig.Config}}")?;
     ensure!(found == expected, "{id}: {found}");
     test.scheduler.calls().kill(&task.status.task_id, None, Some(Duration::ZERO)).await?;

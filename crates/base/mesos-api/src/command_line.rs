@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo};
+use mesarch_types::COMMAND_LABEL;
 use prost::Message;
 
 /// Maximum length of a formatted command, in bytes. The rest is cut.
@@ -12,9 +13,6 @@ const BYTES_MAX: usize = 4096;
 /// the sandbox, and sleeps if it cannot create that. It ignores SIGTERM, so that the real command gets the
 /// grace period.
 pub const WAITING_SCRIPT: &str = r#"trap '' TERM; pipe=$MESOS_SANDBOX/.exit-status; command -p mkfifo "$pipe"; read -r status <"$pipe" && exit "$status"; command -p sleep 2147483647"#;
-/// Key of the task label with the command of `mesarch run -i`. The task's own command only waits for that
-/// one.
-pub const COMMAND_LABEL: &str = "mesarch.command";
 
 /// Like [`task_command_line`], for an encoded `TaskInfo`.
 pub fn encoded_task_command_line(info: &[u8]) -> String {

@@ -2,19 +2,16 @@
 //! them.
 //!
 //! Mesos' port mappings have no address, and a task without a container has no mappings. The leader therefore
-//! lists the ports of an instance in a label. The bindings of Docker and the agent's packet rules both follow
-//! from [`host_ports`].
+//! lists the ports of an instance in its instructions. The bindings of Docker and the agent's packet rules
+//! both follow from [`host_ports`].
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use mesarch_proto::mesos::v1::{Label, TaskInfo};
-use mesarch_types::SERVICE_LABEL;
+use mesarch_proto::instructions::{AgentPort, Instructions};
+use mesarch_proto::mesos::v1::TaskInfo;
 use serde::{Deserialize, Serialize};
 
 use crate::team;
-
-/// Key of the task label with words such as `31000/tcp` and `53/udp@127.0.0.1`. Only the masters set it.
-pub const PORTS_LABEL: &str = "mesarch.ports";
 
 /// A port on the agent of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,45 +54,31 @@ impl HostPort {
         }
     }
 
-    fn parse(word: &str) -> Option<Self> {
-        let (port, address) = match word.split_once('@') {
-            Some((port, address)) => (port, Some(address.parse().ok()?)),
-            None => (word, None),
-        };
-        let (number, protocol) = port.split_once('/')?;
-        Some(Self { number: number.parse().ok()?, is_udp: protocol == "udp", address })
+    fn of(port: &AgentPort) -> Option<Self> {
+        let address = port.address.as_deref().map(str::parse::<IpAddr>).transpose().ok()?;
+        Some(Self { number: u16::try_from(port.number).ok()?, is_udp: port.is_udp, address })
     }
 }
 
-/// Returns the label of an instance with these ports.
-pub fn ports_label(ports: &[HostPort]) -> Label {
-    let word = |port: &HostPort| {
-        let address = port.address.map(|address| format!("@{address}")).unwrap_or_default();
-        format!("{}/{}{address}", port.number, port.protocol())
-    };
-    Label { key: PORTS_LABEL.to_owned(), value: Some(ports.iter().map(word).collect::<Vec<_>>().join(" ")) }
-}
-
-fn label<'a>(task: &'a TaskInfo, key: &str) -> Option<&'a str> {
-    task.labels.as_ref()?.labels.iter().rfind(|label| label.key == key).map(Label::value)
-}
-
 /// Returns true if a task gets a network of Mesarch where it asks for Docker's default bridge.
-pub fn is_isolated(task: &TaskInfo) -> bool {
-    label(task, SERVICE_LABEL).is_some() || team::of_task(task).is_some()
+pub fn is_isolated(task: &TaskInfo, instructions: &Instructions) -> bool {
+    instructions.has_own_network || team::of_task(task).is_some()
 }
 
-/// Returns the ports in the label of a task. The other mapped ports of an [isolated](is_isolated) task are
+/// Returns the ports in the instructions. The other mapped ports of an [isolated](is_isolated) task are
 /// internal, if they are among its resources.
-pub fn host_ports(task: &TaskInfo) -> Vec<HostPort> {
-    let words = label(task, PORTS_LABEL).unwrap_or_default().split(' ');
-    let docker = task.container.iter().filter(|_| is_isolated(task)).flat_map(|container| &container.docker);
+pub fn host_ports(task: &TaskInfo, instructions: &Instructions) -> Vec<HostPort> {
+    let docker = task
+        .container
+        .iter()
+        .filter(|_| is_isolated(task, instructions))
+        .flat_map(|container| &container.docker);
     let mapped = docker.flat_map(|docker| &docker.port_mappings).filter_map(|mapping| {
         let is_udp = mapping.protocol().eq_ignore_ascii_case("udp");
         Some(HostPort { number: u16::try_from(mapping.host_port).ok()?, is_udp, address: None })
     });
     let mapped = mapped.filter(|port| has_resource(task, port.number));
-    let mut ports: Vec<_> = words.filter_map(HostPort::parse).chain(mapped).collect();
+    let mut ports: Vec<_> = instructions.ports.iter().filter_map(HostPort::of).chain(mapped).collect();
     // The sort is stable, so the first entry for a port counts.
     ports.sort_by_key(|port| (port.number, port.is_udp));
     ports.dedup_by_key(|port| (port.number, port.is_udp));
@@ -110,40 +93,44 @@ fn has_resource(task: &TaskInfo, port: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::mesos::v1::Labels;
-
     use super::*;
 
     const INTERNAL: HostPort = HostPort { number: 31_000, is_udp: false, address: None };
 
     /// A container with the ports 31000 and 31001, which maps the first one.
-    fn task(labels: Vec<Label>) -> TaskInfo {
+    fn task() -> TaskInfo {
         let text = r#"{"name":"t","task_id":{"value":"t"},"agent_id":{"value":"S"},"command":{},
             "resources":[{"name":"ports","type":"RANGES","ranges":{"range":[{"begin":31000,"end":31001}]}}],
             "container":{"type":"DOCKER","docker":{"image":"i","port_mappings":[{"host_port":31000,"container_port":80}]}}}"#;
-        TaskInfo { labels: Some(Labels { labels }), ..serde_json::from_str(text).unwrap() }
+        serde_json::from_str(text).unwrap()
     }
 
     #[test]
     fn the_mapped_ports_of_instances_and_teams_are_internal() {
-        let mut of_framework = task(Vec::new());
-        assert!(host_ports(&of_framework).is_empty());
+        let mut of_framework = task();
+        assert!(host_ports(&of_framework, &Instructions::default()).is_empty());
         team::mark(of_framework.command.as_mut().unwrap(), "shop");
-        assert_eq!(host_ports(&of_framework), [INTERNAL]);
-        assert_eq!(host_ports(&task(vec![Label { key: SERVICE_LABEL.into(), value: None }])), [INTERNAL]);
+        assert_eq!(host_ports(&of_framework, &Instructions::default()), [INTERNAL]);
+        let of_instance = Instructions { has_own_network: true, ..Instructions::default() };
+        assert_eq!(host_ports(&task(), &of_instance), [INTERNAL]);
     }
 
     #[test]
-    fn a_port_needs_the_label_or_a_resource() {
+    fn a_port_needs_an_instruction_or_a_resource() {
         let published = HostPort { address: "::1".parse().ok(), ..INTERNAL };
         let udp = HostPort { number: 31_001, is_udp: true, address: None };
         let not_offered = HostPort { number: 53, ..INTERNAL };
-        let mut task = task(vec![ports_label(&[udp, not_offered, published])]);
+        let ports = [udp, not_offered, published].map(|port| AgentPort {
+            number: port.number.into(),
+            is_udp: port.is_udp,
+            address: port.address.map(|address| address.to_string()),
+        });
+        let instructions = Instructions { ports: ports.into(), ..Instructions::default() };
+        let mut task = task();
         team::mark(task.command.as_mut().unwrap(), "shop");
-        assert_eq!(host_ports(&task), [not_offered, published, udp]);
-        task.labels = None;
+        assert_eq!(host_ports(&task, &instructions), [not_offered, published, udp]);
         task.resources.clear();
-        assert!(host_ports(&task).is_empty());
+        assert!(host_ports(&task, &Instructions::default()).is_empty());
     }
 
     #[test]

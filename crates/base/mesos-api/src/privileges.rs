@@ -14,7 +14,6 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_types::{
     PIDS_MAX,
-    file_targets::MOUNT_LABEL_PREFIX,
     text::{first_few, shortened},
 };
 
@@ -113,7 +112,7 @@ pub fn is_confined(task: &TaskInfo) -> bool {
 pub fn needs_user_namespace(task: &TaskInfo) -> bool {
     let Some(container) = task.container.as_ref().filter(|_| is_confined(task)) else { return false };
     let mut parameters = container.docker.iter().flat_map(|docker| &docker.parameters);
-    !container.volumes.iter().all(|volume| is_harmless_file(volume, task))
+    !container.volumes.iter().all(is_harmless_file)
         || parameters.any(|parameter| matches!(parameter.key.as_str(), "user" | "group-add"))
 }
 
@@ -170,15 +169,12 @@ fn is_outside_sandbox(volume: &Volume) -> bool {
 }
 
 /// Returns true for a file that any container may have: one of its task, or the agent's time zone.
-fn is_harmless_file(volume: &Volume, task: &TaskInfo) -> bool {
+fn is_harmless_file(volume: &Volume) -> bool {
     let path = volume.container_path.as_str();
-    // The option `Z` would change the label of the agent's file.
-    let mut labels = task.labels.iter().flat_map(|all| &all.labels);
     let is_time_zone = TIME_ZONE_FILES.contains(&path)
         && volume.host_path() == path
         && volume.source.is_none()
-        && volume.mode == Mode::Ro as i32
-        && !labels.any(|label| label.key.strip_prefix(MOUNT_LABEL_PREFIX) == Some(path));
+        && volume.mode == Mode::Ro as i32;
     is_file(volume) || is_time_zone
 }
 
@@ -196,7 +192,7 @@ fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -
         volume.host_path.is_none() && named.is_some_and(|named| team::owns_volume(team, named))
     };
     // Docker follows links in host paths, even inside the sandbox, where another task can replace them.
-    let shared = container.volumes.iter().filter(|volume| !is_harmless_file(volume, task) && !is_own(volume));
+    let shared = container.volumes.iter().filter(|volume| !is_harmless_file(volume) && !is_own(volume));
     let mut found: Vec<_> = shared.map(of_volume).collect();
     if task.command.iter().any(|command| !command.uris.is_empty()) {
         found.push(("x-mesarch.fetch", "URIs"));

@@ -1,62 +1,13 @@
-//! Names the registries of images, and carries a team's login for a registry to the executor that pulls the
-//! image.
+//! Names the registries of images, and the secrets with the logins of teams.
 //!
 //! The login is a secret of the team, see [`secret_name`]. The leader adds it to each launch, so no task or
 //! revision has a copy, and a new password needs no deploy.
 
-use mesarch_proto::mesos::v1::{Label, TaskInfo, container_info::Type};
-use serde::{Deserialize, Serialize};
+use mesarch_proto::mesos::v1::{TaskInfo, container_info::Type};
 
 /// The registry of the images whose names contain none.
 pub const DOCKER_HUB: &str = "docker.io";
 const DOCKER_HUB_ALIASES: [&str; 2] = ["index.docker.io", "registry-1.docker.io"];
-/// The label with an encoded [`TeamLogin`]. Only the copy of a task that its built-in executor receives has
-/// it.
-const LOGIN_LABEL: &str = "mesarch.registry_login";
-
-/// The login of a team for one registry.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TeamLogin {
-    /// Identifies the team on agents, which keep the images of different owners apart.
-    pub owner: String,
-    /// The result of [`registry_of`] for the image.
-    pub registry: String,
-    /// `USER:PASSWORD`.
-    pub credentials: String,
-}
-
-impl TeamLogin {
-    /// Encodes the login for [`set_login`].
-    pub fn encode(&self) -> String {
-        serde_json::to_string(self).expect("the fields are strings")
-    }
-
-    /// Returns the login that [`set_login`] has added to a task.
-    pub fn of(task: &TaskInfo) -> Option<Self> {
-        let label = task.labels.as_ref()?.labels.iter().find(|label| label.key == LOGIN_LABEL)?;
-        serde_json::from_str(label.value()).ok()
-    }
-}
-
-impl std::fmt::Debug for TeamLogin {
-    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(formatter, "login of {} for {}", self.owner, self.registry)
-    }
-}
-
-/// Replaces the login of a task. A framework can write the label too, and would thus get the images of
-/// another owner.
-pub fn set_login(task: &mut TaskInfo, encoded: Option<String>) {
-    if let Some(all) = &mut task.labels {
-        all.labels.retain(|label| label.key != LOGIN_LABEL);
-    }
-    if encoded.is_some() {
-        task.labels
-            .get_or_insert_default()
-            .labels
-            .push(Label { key: LOGIN_LABEL.to_owned(), value: encoded });
-    }
-}
 
 /// Returns the name of the image in which a task runs.
 pub fn image_of(task: &TaskInfo) -> Option<&str> {
@@ -116,22 +67,5 @@ mod tests {
         assert_eq!(name("https://index.docker.io/v1/"), "shop/registry/docker.io");
         assert_eq!(name("Reg.lan:5000/team"), "shop/registry/reg.lan_5000");
         assert_eq!(name("[::1]:5000"), "shop/registry/___1__5000");
-    }
-
-    #[test]
-    fn a_framework_cannot_choose_the_login_of_its_task() {
-        let login = |owner: &str| TeamLogin {
-            owner: owner.to_owned(),
-            registry: "reg.lan".to_owned(),
-            credentials: "ci:word".to_owned(),
-        };
-        let other = Label { key: "other".to_owned(), value: None };
-        let mut task = TaskInfo::default();
-        task.labels.get_or_insert_default().labels.push(other.clone());
-        set_login(&mut task, Some(login("forged").encode()));
-        set_login(&mut task, Some(login("shop").encode()));
-        assert_eq!(TeamLogin::of(&task), Some(login("shop")));
-        set_login(&mut task, None);
-        assert_eq!(task.labels.unwrap().labels, [other]);
     }
 }

@@ -91,6 +91,7 @@ fn generate_messages(mut descriptors: FileDescriptorSet) -> io::Result<()> {
     with_cluster_json(tonic_prost_build::configure(), &descriptors)
         .bytes(".")
         .btree_map(".")
+        .skip_debug([".mesarch.instructions.TeamLogin"])
         .build_transport(false)
         .codec_path("crate::codec::PreallocatingCodec")
         .include_file("modules.rs")

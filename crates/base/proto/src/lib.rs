@@ -26,6 +26,7 @@ pub mod fields;
 mod instance_report;
 pub mod json;
 pub mod required;
+mod task_instructions;
 pub mod wire;
 
 /// All compiled `.proto` files as an encoded `google.protobuf.FileDescriptorSet`, without comments.

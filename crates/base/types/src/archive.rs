@@ -10,11 +10,8 @@ use std::io::{Read, Write};
 
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 
-/// Beginning of the key of a task label that marks a file as an archive. Its `container_path` follows. With
-/// an empty value, the task gets the unpacked archive at this path. Otherwise the archive is a *seed*: the
-/// value is the `container_path` of a named volume, which the archive fills before its first use.
-pub const ARCHIVE_LABEL_PREFIX: &str = "mesarch.archive:";
-/// Beginning of the `container_path` of the seeds of Compose files. The name of the volume follows.
+/// Beginning of the `container_path` of a *seed*: an archive that fills a named volume before its first use.
+/// The name of the volume follows.
 pub const SEED_PATH_PREFIX: &str = "/.seed/";
 /// Maximum size of the unpacked archives of a task. Each entry counts [`ENTRY_BYTES`] in addition to its
 /// data.

@@ -1,5 +1,4 @@
-//! The data of stacks: the ids of volumes, and the labels with which masters and agents describe them to each
-//! other.
+//! The data of stacks: the ids of volumes, and the rules that masters and agents share.
 //!
 //! A *volume* is a named volume, a writable host path, or all anonymous volumes of one slot together.
 //! `ops/docs/reference/stack-rules.md` has the rules.
@@ -13,30 +12,6 @@ use crate::{
     Epoch,
     text::{service_of_one_off, split_instance_id},
 };
-
-/// Beginning of the keys of the task labels that only the scheduler of stacks may set. An instance that keeps
-/// no data has none.
-pub const DATA_LABEL_PREFIX: &str = "mesarch.data.";
-/// Key of the task label with the name of the stack.
-pub const STACK_LABEL: &str = "mesarch.data.stack";
-/// Key of the task labels with the [`VolumeId`]s of local data. The agent creates it at its first use, and
-/// never again. With the id of a slot, the agent keeps the anonymous volumes of the task after its end.
-pub const LOCAL_LABEL: &str = "mesarch.data.local";
-/// Key of the task labels with the ids of named volumes that must exist already.
-pub const EXTERNAL_LABEL: &str = "mesarch.data.external";
-/// Key of the task labels with the ids of volumes that several agents reach.
-pub const SHARED_LABEL: &str = "mesarch.data.shared";
-/// Key of the task labels with the ids of shared volumes that an instance has used, perhaps on another agent.
-pub const USED_LABEL: &str = "mesarch.data.used";
-/// Key of the task label with the id of a slot whose anonymous volumes do not bind it to an agent. The agent
-/// keeps them, but refuses no start because of their content: the slot may leave them behind at any time.
-pub const UNBOUND_LABEL: &str = "mesarch.data.unbound";
-/// Key of the task labels with the container paths at which a mount replaces an anonymous volume that the
-/// masters know. They have applied the rule of consent, so the agent does not ask again.
-pub const COVERED_LABEL: &str = "mesarch.data.covered";
-/// Key of the task labels with the container paths of anonymous volumes. Each works like a VOLUME of the
-/// image.
-pub const ANONYMOUS_VOLUME_LABEL: &str = "mesarch.anonymous_volume";
 
 /// The host paths that belong to the machine, with everything below them.
 const SYSTEM_PATHS: [&str; 14] = [

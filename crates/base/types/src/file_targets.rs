@@ -4,12 +4,6 @@ use std::path::{Component, Path};
 
 /// Maximum size of the files of a task, in bytes. An archive counts with its compressed size.
 pub const FILES_BYTES_MAX: usize = 512 << 10;
-/// Beginning of the key of a task label with options of a mount, separated by commas. The `container_path`
-/// follows.
-pub const MOUNT_LABEL_PREFIX: &str = "mesarch.mount:";
-/// The options in such a label, with Docker's names. Without Docker, only `nocopy` has an effect.
-pub const MOUNT_OPTIONS: [&str; 9] =
-    ["nocopy", "z", "Z", "private", "rprivate", "shared", "rshared", "slave", "rslave"];
 
 /// Directories of a container that are not part of its image.
 const RESERVED: [&str; 4] = ["/proc", "/sys", "/dev", "/mnt/mesos/sandbox"];

@@ -31,6 +31,7 @@ pub mod filter;
 pub mod host_name;
 pub mod id;
 pub mod issuer;
+mod labels;
 pub mod quota;
 pub mod resource;
 pub mod role;
@@ -55,6 +56,7 @@ pub use domain::{FaultDomain, FaultDomainTextError};
 pub use error::with_causes;
 pub use filter::{FILTERS_MAX, REFUSE_DEFAULT, REFUSE_MAX, RefuseFilter, refuse_duration};
 pub use id::*;
+pub use labels::{COMMAND_LABEL, RUN_LABEL, check_label_keys};
 pub use quota::{Priority, PriorityError, Quota, QuotaError, QuotaField, Weight, WeightError};
 pub use resource::{
     Conversion, ConversionError, Disk, DiskSource, Quantities, Range, Ranges, Reservation, ReservationKind,
@@ -77,33 +79,5 @@ fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::O
 /// many.
 pub const PIDS_MAX: u32 = 10_000;
 
-/// Key of the label with which `mesarch run` marks its frameworks.
-pub const RUN_LABEL: &str = "mesarch.run";
-/// Key of the task label that selects the health checks of stacks: they report only changes, and never kill
-/// the task. Its value is the interval until the check first passes, in milliseconds. Without a value, the
-/// default applies.
-pub const START_INTERVAL_LABEL: &str = "mesarch.start_interval_ms";
-/// Key of the task label with the TCP ports on which the program of an instance may listen, separated by
-/// spaces. An instance has it if its health check has no type. The executor then uses the HEALTHCHECK of the
-/// image, or else these ports.
-pub const CHECK_PORTS_LABEL: &str = "mesarch.check_ports";
-/// Beginning of the key of a task label with the owner and mode of a file, which is a volume with the source
-/// SECRET. The `container_path` follows. The value is `UID:GID:MODE` with an octal mode; each part may be
-/// empty.
-pub const FILE_LABEL_PREFIX: &str = "mesarch.file:";
-/// Key of the task label with which the container of an instance is registered at the forwarder. Its value is
-/// `STACK/SERVICE`, followed by ` names` if the container calls services by name.
-pub const SERVICE_LABEL: &str = "mesarch.service";
-/// Key of the task label with the number of the command's first words that belong to the entry point. The
-/// command of a run replaces only the others.
-pub const ENTRYPOINT_WORDS_LABEL: &str = "mesarch.entrypoint_words";
 /// Beginning of the Docker labels from which other tools learn the stack, service and slot of a container.
 pub const COMPOSE_LABEL_PREFIX: &str = "com.docker.compose.";
-/// Environment variable of each instance of a stack, with the number of its slot.
-pub const SLOT_VARIABLE: &str = "MESARCH_SLOT";
-/// Environment variable of each instance of a stack, with the host name of its agent.
-pub const HOST_VARIABLE: &str = "MESARCH_HOST";
-/// Environment variable that only the instances of jobs have, with their index in the run.
-pub const TASK_INDEX_VARIABLE: &str = "MESARCH_TASK_INDEX";
-/// Key of the task label with the digest that a job runs if the pull of its tag fails.
-pub const LAST_DIGEST_LABEL: &str = "mesarch.last_digest";

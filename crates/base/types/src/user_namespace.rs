@@ -3,10 +3,6 @@
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-/// Key of the label with the [name](UserNamespace::name) of a user namespace. In the task of an instance, it
-/// is the choice of the masters. TASK_RUNNING has it only if the engine remaps users.
-pub const USER_NAMESPACE_LABEL: &str = "mesarch.user_namespace";
-
 /// Decides which ids the users of a container have on the machine, and thus who owns its files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
 #[cbor(index_only)]
@@ -21,7 +17,7 @@ pub enum UserNamespace {
 }
 
 impl UserNamespace {
-    /// The name in labels, files and messages.
+    /// The name in files and messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Remapped => "remapped",

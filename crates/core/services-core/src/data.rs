@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_proto::fields;
+use mesarch_proto::instructions::Instructions;
 use mesarch_state::{
     State,
     model::{
@@ -12,7 +12,7 @@ use mesarch_state::{
 };
 use mesarch_types::{
     AgentId,
-    data::{LOCAL_LABEL, UNBOUND_LABEL, VolumeId, VolumeKind},
+    data::{VolumeId, VolumeKind},
 };
 
 use crate::context::{ServiceView, Target};
@@ -189,8 +189,8 @@ fn bound_since_backup(state: &State, stack: &Stack) -> BTreeMap<VolumeId, Volume
             continue;
         }
 
-        let labels: Vec<_> = fields::TaskInfo(&task.spec.info).labels().collect();
-        if labels.contains(&(LOCAL_LABEL, id.as_str())) && !labels.contains(&(UNBOUND_LABEL, id.as_str())) {
+        let guarded = Instructions::of_task(&task.spec.info).volumes;
+        if guarded.iter().any(|volume| volume.id == id.as_str() && !volume.is_unbound) {
             volumes.insert(id.clone(), VolumeUse::Own);
         }
     }

@@ -9,14 +9,15 @@ use mesarch_mesos_api::{
     team,
 };
 use mesarch_proto::{
-    mesos::v1::{HealthCheck, TaskInfo, scheduler::AttributeConstraint},
+    instructions::Instructions,
+    mesos::v1::{HealthCheck, scheduler::AttributeConstraint},
     stack as pb,
 };
 use mesarch_state::model::stack::{
     Condition, JobSpec, Overlap, Placement, Port, PortRange, REPLICAS_MAX, RestartPolicy, ServiceSpec,
     Template, UpdatePolicy, VolumeUse,
 };
-use mesarch_types::{Constraint, Constraints, Resource, Role, START_INTERVAL_LABEL};
+use mesarch_types::{Constraint, Constraints, Resource, Role};
 
 use crate::{definition::compile_unchecked, mounts, template::template_task};
 
@@ -81,6 +82,8 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
     // The ignored fields follow from the others, or from the history of the stack.
     let Template {
         task: _,
+        instructions: _,
+        entrypoint_words,
         resources,
         ports,
         exposed_ports,
@@ -114,7 +117,8 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
     let has_image = template.image().is_some();
     let gets_default_check = !is_job && (has_image || ports.iter().any(|port| !port.is_udp));
     let disable_check = gets_default_check && task.health_check.is_none();
-    let start_interval_ms = take_start_interval(&mut task);
+    let Instructions { file_options, mount_options, anonymous_volumes, start_interval_ms, .. } =
+        template.decode_instructions();
     let default_check = HealthCheck { delay_seconds: Some(0.0), ..HealthCheck::default() };
     task.health_check.take_if(|check| *check == default_check && start_interval_ms.is_none());
 
@@ -127,6 +131,10 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         exposed_ports: exposed_ports.iter().copied().map(port_range).collect(),
         disable_check,
         start_interval_ms,
+        file_options,
+        mount_options,
+        anonymous_volumes,
+        entrypoint_words: *entrypoint_words,
         is_ephemeral: (has_image && !is_job && !*may_keep_anonymous_volumes)
             || may_lose_named_volume
             || volumes.values().any(|usage| *usage == VolumeUse::Ephemeral),
@@ -135,12 +143,6 @@ fn of_template(template: &Template, is_job: bool, role: &Role) -> pb::Service {
         networks: networks.iter().cloned().collect(),
         ..pb::Service::default()
     }
-}
-
-fn take_start_interval(task: &mut TaskInfo) -> Option<u64> {
-    let labels = &mut task.labels.as_mut()?.labels;
-    let position = labels.iter().position(|label| label.key == START_INTERVAL_LABEL)?;
-    labels.remove(position).value?.parse().ok()
 }
 
 /// Joins each port on every agent with the port of the instance to which it leads.

@@ -14,6 +14,7 @@ use mesarch_mesos_api::{
 };
 use mesarch_proto::{
     fields,
+    instructions::Instructions,
     mesos::v1::{
         self, TaskInfo,
         scheduler::{
@@ -31,8 +32,8 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    FrameworkCapabilities, FrameworkCapability, Millis, Quantities, Resource, Resources, Role,
-    START_INTERVAL_LABEL, Scalar, cbor, text::split_slot,
+    FrameworkCapabilities, FrameworkCapability, Millis, Quantities, Resource, Resources, Role, Scalar, cbor,
+    check_label_keys, text::split_slot,
 };
 use prost::Message;
 
@@ -453,6 +454,10 @@ impl Compiler<'_> {
             "is not possible in a global mode",
         );
 
+        if let Err(error) = check_label_keys(service.labels.keys().map(String::as_str)) {
+            self.fail(format_args!("deploy.labels: {error}"));
+        }
+
         let template = self.template(prepare);
         let update = self.update(stops_first_by_default(service.is_global, service.replicas, &template));
         let may_complete = service.restart_only_on_failure && !is_server(service, &template);
@@ -608,6 +613,9 @@ impl Compiler<'_> {
             "it and the name of the task must have at most 1024 bytes",
         );
 
+        let words = task.command.as_ref().map_or(0, |command| command.arguments.len() + 1);
+        self.at_most("entrypoint_words", self.service.entrypoint_words as usize, words);
+
         let exposed_ports = self.exposed_ports();
         let ports = self.ports(&exposed_ports);
         let resources = self.resources(&mut task);
@@ -628,6 +636,8 @@ impl Compiler<'_> {
         };
         let mut template = Template {
             task: task.encode_to_vec().into(),
+            instructions: self.instructions(&task).encode_to_vec().into(),
+            entrypoint_words: service.entrypoint_words,
             resources,
             ports,
             exposed_ports,
@@ -644,6 +654,26 @@ impl Compiler<'_> {
         };
         template.update_fingerprint();
         template
+    }
+
+    /// Returns the instructions that a definition can set.
+    fn instructions(&mut self, task: &TaskInfo) -> Instructions {
+        let service = self.service;
+        if let Err(error) = mounts::check_options(service) {
+            self.fail(format_args!("volumes: {error}"));
+        }
+        let start_interval_ms = if task.health_check.is_some() { service.start_interval_ms } else { None };
+        if let Some(millis) = start_interval_ms {
+            self.duration("healthcheck.start_interval", millis, 10, DURATION_MAX);
+        }
+
+        Instructions {
+            file_options: service.file_options.clone(),
+            mount_options: service.mount_options.clone(),
+            anonymous_volumes: service.anonymous_volumes.clone(),
+            start_interval_ms,
+            ..Instructions::default()
+        }
     }
 
     fn exposed_ports(&mut self) -> Vec<PortRange> {
@@ -851,8 +881,8 @@ impl Compiler<'_> {
         amounts
     }
 
-    /// Adds the label that makes a check fit rollouts. A service without a check gets one without a type, for
-    /// which the executor chooses the HEALTHCHECK of the image or the TCP ports.
+    /// Validates the check. A service without a check gets one without a type, for which the executor chooses
+    /// the HEALTHCHECK of the image or the TCP ports.
     fn complete_check(&mut self, task: &mut TaskInfo, ports: &[Port], has_image: bool) {
         let service = self.service;
         let tcp_targets = || {
@@ -891,13 +921,5 @@ impl Compiler<'_> {
                 format_args!("{port} is not among the TCP ports of the service"),
             );
         }
-
-        let interval = service
-            .start_interval_ms
-            .map(|millis| self.duration("healthcheck.start_interval", millis, 10, DURATION_MAX));
-        let labels = &mut task.labels.get_or_insert_default().labels;
-        labels.retain(|label| label.key != START_INTERVAL_LABEL);
-        let value = interval.map(|interval| interval.0.to_string());
-        labels.push(v1::Label { key: START_INTERVAL_LABEL.to_owned(), value });
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo};
 use mesarch_state::model::stack::{Port, ServiceSpec, Template};
 use mesarch_types::{
@@ -127,6 +128,7 @@ impl Fields {
 
     fn template(&mut self, template: &Template) {
         let task = template_task(template);
+        let instructions = template.decode_instructions();
         self.show("image", template.image().unwrap_or("none"));
         let ports: Vec<_> = template.ports.iter().map(port).collect();
         self.show("ports", format!("[{}]", ports.join(", ")));
@@ -149,14 +151,18 @@ impl Fields {
         }
         self.show("names of other services", if template.lacks_names { "none" } else { "resolved" });
         self.show("user namespace", template.user_namespace.name());
-        self.hide("healthcheck", &task.health_check);
+        self.hide("healthcheck", (&task.health_check, instructions.start_interval_ms));
         self.hide("stop_grace_period", task.kill_policy);
 
         if let Some(command) = &task.command {
             self.command(command);
         }
         if let Some(container) = &task.container {
-            self.container(container);
+            self.container(container, &instructions);
+        }
+        self.hide("entrypoint", template.entrypoint_words);
+        for path in &instructions.anonymous_volumes {
+            self.hide(&format!("volume {path:.255}"), ());
         }
     }
 
@@ -176,21 +182,17 @@ impl Fields {
         }
     }
 
-    fn container(&mut self, container: &ContainerInfo) {
+    fn container(&mut self, container: &ContainerInfo, instructions: &Instructions) {
         for volume in &container.volumes {
-            if let Some(name) = volume.container_path.strip_prefix(mesarch_types::archive::SEED_PATH_PREFIX) {
-                self.hide(
-                    &format!("first content of {name:.255} (an existing volume keeps its own)"),
-                    volume,
-                );
+            let path = &volume.container_path;
+            let value = (volume, instructions.file_options.get(path), instructions.mount_options.get(path));
+            if let Some(name) = path.strip_prefix(mesarch_types::archive::SEED_PATH_PREFIX) {
+                self.hide(&format!("first content of {name:.255} (an existing volume keeps its own)"), value);
                 continue;
             }
 
             let is_file = volume.source.as_ref().is_some_and(|source| source.secret.is_some());
-            self.hide(
-                &format!("{} {:.255}", if is_file { "file" } else { "volume" }, volume.container_path),
-                volume,
-            );
+            self.hide(&format!("{} {path:.255}", if is_file { "file" } else { "volume" }), value);
         }
 
         let mut parameters = BTreeMap::<_, Vec<_>>::new();

@@ -6,12 +6,12 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use mesarch_mesos_api::convert::driver_option;
-use mesarch_proto::{mesos::v1, stack as pb};
+use mesarch_mesos_api::{convert::driver_option, secrets::is_file};
+use mesarch_proto::{instructions::MountOption, mesos::v1, stack as pb};
 use mesarch_state::model::stack::{self, Template, VolumeUse};
 use mesarch_types::{
-    archive::ARCHIVE_LABEL_PREFIX,
-    data::{ANONYMOUS_VOLUME_LABEL, Storage, bound_directory, is_system_path, is_volume_name},
+    data::{Storage, bound_directory, is_system_path, is_volume_name},
+    file_targets,
 };
 
 use crate::template::template_task;
@@ -128,6 +128,41 @@ pub(crate) fn check(service: &pb::Service) -> Result<(), String> {
     if count > MOUNTS_MAX { Err(format!("{count} exceed the limit of {MOUNTS_MAX}")) } else { Ok(()) }
 }
 
+/// Returns the reason why the options of files and mounts, or the anonymous volumes, are invalid.
+pub(crate) fn check_options(service: &pb::Service) -> Result<(), String> {
+    let volumes: BTreeMap<_, _> =
+        task_volumes(service).map(|volume| (volume.container_path.as_str(), volume)).collect();
+    let has_mount = |path: &str| volumes.get(path).is_some_and(|volume| !is_file(volume));
+
+    for (path, file) in &service.file_options {
+        if !volumes.get(path.as_str()).copied().is_some_and(is_file) {
+            return Err(format!("`file_options` names {path:.100}, which is no file of the task"));
+        }
+        if file.mode() > 0o777 {
+            return Err(format!("the mode of {path:.100} must be at most 0777"));
+        }
+        if file.seed_of.is_some() && !(file.is_archive && has_mount(file.seed_of())) {
+            return Err(format!("the seed {path:.100} must be an archive, and name a volume of the task"));
+        }
+    }
+
+    for (path, mount) in &service.mount_options {
+        if !has_mount(path) {
+            return Err(format!("`mount_options` names {path:.100}, which is no volume of the task"));
+        }
+        if mount.options.is_empty() || !mount.options.iter().copied().all(MountOption::is_valid) {
+            return Err(format!("the `mount_options` of {path:.100} are empty or unknown"));
+        }
+    }
+
+    for path in &service.anonymous_volumes {
+        if let Some(reason) = file_targets::refusal(path, true, false) {
+            return Err(format!("the anonymous volume {path:.100} {reason}"));
+        }
+    }
+    Ok(())
+}
+
 /// The named volumes and host paths of a stack whose data must not be lost.
 pub(crate) struct StackData(BTreeSet<String>);
 
@@ -173,9 +208,8 @@ pub(crate) fn sources(template: &Template) -> Vec<String> {
 /// The named volumes that a folder fills before their first use.
 pub(crate) fn seeded(template: &Template) -> Vec<String> {
     let task = template_task(template);
-    let labels = task.labels.unwrap_or_default().labels;
-    let archives = labels.iter().filter(|label| label.key.starts_with(ARCHIVE_LABEL_PREFIX));
-    let targets: BTreeSet<_> = archives.map(|label| label.value()).collect();
+    let files = template.decode_instructions().file_options;
+    let targets: BTreeSet<_> = files.values().filter_map(|file| file.seed_of.as_deref()).collect();
 
     let volumes = task.container.unwrap_or_default().volumes;
     let filled = volumes.iter().filter(|volume| targets.contains(volume.container_path.as_str()));
@@ -210,8 +244,7 @@ fn tmpfs_paths(service: &pb::Service) -> BTreeSet<String> {
 
 /// The container paths of the anonymous volumes that a service declares.
 pub(crate) fn anonymous_paths(service: &pb::Service) -> BTreeSet<String> {
-    let labels = service.task.iter().flat_map(|task| &task.labels).flat_map(|all| &all.labels);
-    labels.filter(|label| label.key == ANONYMOUS_VOLUME_LABEL).map(|label| normalize(label.value())).collect()
+    service.anonymous_volumes.iter().map(|path| normalize(path)).collect()
 }
 
 /// Returns true if a service writes to a named volume or a host path.

@@ -185,7 +185,7 @@ fn work_of(state: &State, stack: &Stack, decision: &Decision) -> usize {
     let agents = state.counts().agents * (1 + decision.wanted.len() / STEP_WORK);
     let launches = decision.step.iter().flat_map(|step| &step.launches);
     let launched = launches.filter_map(|launch| stack.spec(&launch.service, launch.revision));
-    let templates: usize = launched.map(|spec| spec.template.task.len() / BYTES_PER_WORK).sum();
+    let templates: usize = launched.map(|spec| spec.template.task_bytes() / BYTES_PER_WORK).sum();
     STEP_WORK + slots + agents + templates
 }
 

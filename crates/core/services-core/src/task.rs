@@ -1,9 +1,7 @@
 //! The fields in which the task of an instance differs from its template.
 
-use mesarch_mesos_api::{
-    convert::{ResourceForm, agent_id, resources_to_v1},
-    ports::{HostPort, ports_label},
-};
+use mesarch_mesos_api::convert::{ResourceForm, agent_id, resources_to_v1};
+use mesarch_proto::instructions::{AgentPort, DataVolume, Instructions, TaskKind, data_volume::Scope};
 use mesarch_proto::mesos::v1::{
     self, CommandInfo, ContainerInfo, Environment, HealthCheck, TaskInfo,
     container_info::{DockerInfo, MesosInfo, docker_info::PortMapping},
@@ -14,15 +12,7 @@ use mesarch_state::{
     command::InstanceLaunch,
     model::stack::{Port, ServiceSpec, Stack, Template, VolumeUse},
 };
-use mesarch_types::{
-    CHECK_PORTS_LABEL, COMPOSE_LABEL_PREFIX, HOST_VARIABLE, LAST_DIGEST_LABEL, SERVICE_LABEL, SLOT_VARIABLE,
-    TASK_INDEX_VARIABLE,
-    data::{
-        COVERED_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, UNBOUND_LABEL, USED_LABEL,
-    },
-    text::service_of_one_off,
-    user_namespace::USER_NAMESPACE_LABEL,
-};
+use mesarch_types::{COMPOSE_LABEL_PREFIX, text::service_of_one_off, user_namespace::UserNamespace};
 use prost::Message;
 
 use crate::{
@@ -47,25 +37,9 @@ pub(crate) fn overlay(
     let ports: Vec<_> = template.agent_ports().copied().zip(launch.ports.iter().copied()).collect();
     let is_mapped = has_own_network(&base);
 
-    let mut labels = data_labels(context, spec, launch);
-    if is_mapped {
-        labels.push(service_label(stack, &launch.service, spec));
-    }
-    if !ports.is_empty() {
-        let host_ports: Vec<_> = ports.iter().map(host_port).collect();
-        labels.push(ports_label(&host_ports));
-    }
-    if base.health_check.as_ref().is_some_and(|check| check.r#type.is_none()) {
-        labels.push(check_ports_label(template, &ports, is_mapped));
-    }
+    let instructions = instructions(context, spec, launch, &base, &ports);
 
-    let needs_newest_image = spec.job.is_some() && template.always_pulls();
-    let last_digest = stack.last_image(&launch.service, template).map(|image| image.digest.as_str());
-    if needs_newest_image && let Some(digest) = last_digest.or_else(|| stack.digest(template)) {
-        labels.push(label(LAST_DIGEST_LABEL, digest));
-    }
-
-    let digest = if needs_newest_image { None } else { stack.digests.get(&template.image_key) };
+    let digest = if needs_newest_image(spec) { None } else { stack.digests.get(&template.image_key) };
     let must_pull = digest.is_none() && template.pulled_in > 0;
     let mapped_ports: &[(Port, u16)] = if is_mapped { &ports } else { &[] };
     let mut container = base
@@ -73,7 +47,6 @@ pub(crate) fn overlay(
         .map(|base| container(base, digest.and_then(Option::as_deref), must_pull, mapped_ports));
     if let Some(ContainerInfo { docker: Some(docker), .. }) = &mut container {
         docker.parameters.extend(compose_labels(stack, launch));
-        labels.push(label(USER_NAMESPACE_LABEL, template.user_namespace.name()));
     }
 
     let name = if base.name.is_empty() {
@@ -90,7 +63,6 @@ pub(crate) fn overlay(
             environment: Some(environment(context, spec, launch)),
             ..CommandInfo::default()
         }),
-        labels: if labels.is_empty() { None } else { Some(v1::Labels { labels }) },
         health_check: base.health_check.map(|check| health_check(&check, &ports, is_mapped)),
         container,
         ..TaskInfo::default()
@@ -100,7 +72,53 @@ pub(crate) fn overlay(
         let value = template.resources.get("mem").to_f64();
         task.limits.insert("mem".to_owned(), v1::value::Scalar { value });
     }
-    task.encode_to_vec()
+    instructions.attach(task.encode_to_vec().into()).into()
+}
+
+fn needs_newest_image(spec: &ServiceSpec) -> bool {
+    spec.job.is_some() && spec.template.always_pulls()
+}
+
+/// Returns the instructions that no definition can set. `base` is the task of the template.
+fn instructions(
+    context: &Context<'_>,
+    spec: &ServiceSpec,
+    launch: &InstanceLaunch,
+    base: &TaskInfo,
+    ports: &[(Port, u16)],
+) -> Instructions {
+    let stack = context.stack;
+    let template = &spec.template;
+    let is_mapped = has_own_network(base);
+    let kind = if spec.job.is_some() { TaskKind::Job } else { TaskKind::Service };
+    let mut instructions = Instructions {
+        kind: kind.into(),
+        stack: stack.name.to_string(),
+        service: launch.service.clone(),
+        slot: launch.slot.number,
+        host: context.state.host_of(&launch.agent).to_owned(),
+        has_own_network: is_mapped,
+        uses_service_dns: is_mapped && uses_service_dns(stack, &launch.service, spec),
+        ports: ports.iter().map(agent_port).collect(),
+        has_host_users: template.user_namespace == UserNamespace::Host,
+        volumes: data_volumes(context, spec, launch),
+        ..Instructions::default()
+    };
+
+    if base.health_check.as_ref().is_some_and(|check| check.r#type.is_none()) {
+        instructions.check_ports = check_ports(template, ports, is_mapped);
+    }
+    if needs_newest_image(spec) {
+        let of_last_run = stack.last_image(&launch.service, template).map(|image| image.digest.as_str());
+        instructions.last_digest = of_last_run.or_else(|| stack.digest(template)).map(str::to_owned);
+    }
+    if launch.keeps_anonymous_volumes
+        && let Some(service) = stack.services.get(&launch.service)
+    {
+        let covered = service.anonymous_paths.iter().filter(|path| template.covers(path));
+        instructions.covered_paths = covered.cloned().collect();
+    }
+    instructions
 }
 
 /// Encodes a task of a service that names its image in the same way as the next launch. It is only good for a
@@ -114,11 +132,6 @@ pub fn pull_task(stack: &Stack, template: &Template) -> Vec<u8> {
     let mut task = template.task.to_vec();
     task.extend(TaskInfo { container, ..TaskInfo::default() }.encode_to_vec());
     task
-}
-
-fn service_label(stack: &Stack, service: &str, spec: &ServiceSpec) -> v1::Label {
-    let suffix = if uses_service_dns(stack, service, spec) { " names" } else { "" };
-    label(SERVICE_LABEL, format!("{}/{service}{suffix}", stack.name))
 }
 
 /// Returns the Docker labels that monitors and log shippers know from Compose. Compose itself manages only
@@ -139,55 +152,40 @@ fn compose_labels(stack: &Stack, launch: &InstanceLaunch) -> [v1::Parameter; 4] 
     })
 }
 
-fn label(key: &str, value: impl ToString) -> v1::Label {
-    v1::Label { key: key.to_owned(), value: Some(value.to_string()) }
-}
-
-/// Tells the agent which data it must guard.
-fn data_labels(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Vec<v1::Label> {
+/// Returns the data that the agent must guard.
+fn data_volumes(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Vec<DataVolume> {
     let stack = context.stack;
-    let mut labels = Vec::new();
+    let mut volumes = Vec::new();
     for (id, usage) in stack.mounted_volumes(spec) {
-        let is_shared = !spec.is_global
-            && context.state.volume(&id).is_some_and(|volume| volume.location.agent().is_none());
-        let key = match usage {
-            VolumeUse::Own if !is_shared => LOCAL_LABEL,
-            VolumeUse::External if !is_shared => EXTERNAL_LABEL,
+        let record = context.state.volume(&id);
+        let is_shared = !spec.is_global && record.is_some_and(|volume| volume.location.agent().is_none());
+        let scope = match usage {
+            VolumeUse::Own if !is_shared => Scope::Local,
+            VolumeUse::External if !is_shared => Scope::External,
             VolumeUse::Ephemeral if !is_shared => continue,
-            _ => SHARED_LABEL,
+            _ => Scope::Shared,
         };
-        labels.push(label(key, id));
+        let was_used = record.is_some_and(|volume| volume.must_exist);
+        volumes.push(DataVolume { id: id.to_string(), scope: scope.into(), was_used, is_unbound: false });
     }
+
     if launch.keeps_anonymous_volumes {
-        let id = stack.slot_volume(&launch.service);
-        labels.push(label(LOCAL_LABEL, &id));
-        if !data::needs_anonymous_volumes(context.state, stack, &launch.service, spec, launch.slot.number) {
-            labels.push(label(UNBOUND_LABEL, id));
-        }
-        if let Some(service) = stack.services.get(&launch.service) {
-            let covered = service.anonymous_paths.iter().filter(|path| spec.template.covers(path));
-            labels.extend(covered.map(|path| label(COVERED_LABEL, path)));
-        }
+        let id = stack.slot_volume(&launch.service).to_string();
+        let is_unbound =
+            !data::needs_anonymous_volumes(context.state, stack, &launch.service, spec, launch.slot.number);
+        volumes.push(DataVolume { id, scope: Scope::Local.into(), was_used: false, is_unbound });
     }
-
-    let ids = stack.mounted_volumes(spec).map(|(id, _)| id);
-    let used = ids.filter(|id| context.state.volume(id).is_some_and(|volume| volume.must_exist));
-    labels.extend(used.map(|id| label(USED_LABEL, id)));
-
-    if !labels.is_empty() {
-        labels.push(label(STACK_LABEL, &stack.name));
-    }
-    labels
+    volumes
 }
 
 fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Environment {
     let mut variables = vec![
-        variable(SLOT_VARIABLE, launch.slot.number.to_string()),
+        variable("MESARCH_SLOT", launch.slot.number.to_string()),
         variable("MESARCH_REVISION", launch.revision.to_string()),
-        variable(HOST_VARIABLE, context.state.host_of(&launch.agent).to_owned()),
+        variable("MESARCH_HOST", context.state.host_of(&launch.agent).to_owned()),
     ];
     if spec.job.is_some() {
-        variables.push(variable(TASK_INDEX_VARIABLE, (launch.slot.number - 1).to_string()));
+        variables.push(variable("MESARCH_TASK_INDEX", (launch.slot.number - 1).to_string()));
     }
 
     // The number in a name is the position in the file, so it stays when another port opens on the agent.
@@ -202,8 +200,9 @@ fn variable(name: &str, value: String) -> Variable {
     Variable { name: name.to_owned(), value: Some(value), ..Variable::default() }
 }
 
-fn host_port((port, host): &(Port, u16)) -> HostPort {
-    HostPort { number: *host, is_udp: port.is_udp, address: port.address }
+fn agent_port((port, host): &(Port, u16)) -> AgentPort {
+    let address = port.address.map(|address| address.to_string());
+    AgentPort { number: (*host).into(), is_udp: port.is_udp, address }
 }
 
 /// The port on which the program listens.
@@ -211,15 +210,13 @@ fn listening_port((port, host): &(Port, u16), is_mapped: bool) -> u16 {
     if is_mapped { port.target.unwrap_or(*host) } else { *host }
 }
 
-fn check_ports_label(template: &Template, ports: &[(Port, u16)], is_mapped: bool) -> v1::Label {
+fn check_ports(template: &Template, ports: &[(Port, u16)], is_mapped: bool) -> Vec<u32> {
     let tcp = ports.iter().filter(|(port, _)| !port.is_udp);
     let mut checked: Vec<_> = tcp.map(|port| listening_port(port, is_mapped)).collect();
     let in_container = template.ports.iter().filter(|port| port.is_container_only && !port.is_udp);
     checked.extend(in_container.filter_map(|port| port.target));
     checked.extend(checked_exposed_ports(template));
-
-    let numbers: Vec<_> = checked.iter().map(u16::to_string).collect();
-    label(CHECK_PORTS_LABEL, numbers.join(" "))
+    checked.into_iter().map(u32::from).collect()
 }
 
 /// Points the check to the port on which the program listens.

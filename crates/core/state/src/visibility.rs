@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mesarch_proto::{
     fields,
+    instructions::Instructions,
     mesos::v1::{CommandInfo, ContainerInfo, ExecutorInfo, TaskInfo},
 };
 use mesarch_types::{
@@ -141,7 +142,7 @@ impl Viewer<'_> {
         if let Some(executor) = &mut info.executor {
             remove_variables([executor.command.as_mut()], executor.container.as_mut());
         }
-        copy.spec.info = info.encode_to_vec().into();
+        copy.spec.info = Instructions::of_task(&task.spec.info).attach(info.encode_to_vec().into());
         if let Some(executor) = &mut copy.spec.executor {
             executor.info = executor_without_variables(&executor.info);
         }

@@ -12,8 +12,9 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use mesarch_mesos_api::{command_exit::CommandExit, secrets::is_file};
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, Resource, TaskInfo, Volume, volume};
-use mesarch_types::{SLOT_VARIABLE, user_namespace::UserNamespace};
+use mesarch_types::user_namespace::UserNamespace;
 use nix::unistd::User;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::spawn_blocking};
@@ -55,6 +56,8 @@ pub struct Container {
     pub kind: ContainerKind,
     /// The task. The container of an executor has only the fields `command` and `container`.
     pub task: TaskInfo,
+    /// The instructions of the masters for the task.
+    pub instructions: Instructions,
     /// Sandbox of the executor.
     pub sandbox: PathBuf,
     /// Directories of the persistent volumes that [`Container::start`] mounts at the same paths in an image.
@@ -124,13 +127,10 @@ impl Ending {
     /// with that status, and would count as completed. Tasks of frameworks keep their status, as in Mesos.
     async fn without_success_in_shutdown(
         self,
-        task: &TaskInfo,
+        instructions: &Instructions,
         is_shutting_down: impl Future<Output = bool>,
     ) -> Self {
-        if self.exit == Some(CommandExit::Exited(0))
-            && has_variable(task, SLOT_VARIABLE)
-            && is_shutting_down.await
-        {
+        if self.exit == Some(CommandExit::Exited(0)) && instructions.is_instance() && is_shutting_down.await {
             return Self { exit: None, circumstances: Some(SHUTDOWN), ..self };
         }
         self
@@ -151,11 +151,6 @@ async fn is_shutting_down() -> bool {
 
     let answer = tokio::time::timeout(SYSTEMD_WITHIN, command.output()).await;
     matches!(answer, Ok(Ok(output)) if output.stdout.starts_with(b"stopping"))
-}
-
-pub(crate) fn has_variable(task: &TaskInfo, name: &str) -> bool {
-    let environment = task.command.as_ref().and_then(|command| command.environment.as_ref());
-    environment.is_some_and(|environment| environment.variables.iter().any(|variable| variable.name == name))
 }
 
 /// Path of a task's directory in the sandbox of its default executor. Tools rely on it.
@@ -179,7 +174,7 @@ impl Container {
         let wait = Box::pin(async move {
             let ending = wait.await;
             secret_files::remove(&self).await;
-            Ok(ending?.without_success_in_shutdown(&self.task, is_shutting_down()).await)
+            Ok(ending?.without_success_in_shutdown(&self.instructions, is_shutting_down()).await)
         });
         Ok(Started { running, wait })
     }
@@ -462,27 +457,24 @@ pub(crate) fn gone_error(what: &str) -> io::Error {
 
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::mesos::v1::{Environment, environment::Variable};
+    use mesarch_proto::instructions::TaskKind;
 
     use super::*;
 
     #[tokio::test]
     async fn only_the_success_of_an_instance_in_a_shutdown_is_dropped() {
-        for (variable, status, is_shutting_down, is_dropped) in [
-            (SLOT_VARIABLE, 0, true, true),
-            (SLOT_VARIABLE, 0, false, false),
-            (SLOT_VARIABLE, 1, true, false),
-            ("OTHER", 0, true, false),
+        for (kind, status, is_shutting_down, is_dropped) in [
+            (TaskKind::Service, 0, true, true),
+            (TaskKind::Service, 0, false, false),
+            (TaskKind::Service, 1, true, false),
+            (TaskKind::Framework, 0, true, false),
         ] {
-            let variables = vec![Variable { name: variable.to_owned(), ..Variable::default() }];
-            let command =
-                CommandInfo { environment: Some(Environment { variables }), ..CommandInfo::default() };
-            let task = TaskInfo { command: Some(command), ..TaskInfo::default() };
+            let instructions = Instructions { kind: kind.into(), ..Instructions::default() };
             let exited = Ending { exit: Some(CommandExit::Exited(status)), ..Ending::default() };
             let ending =
-                exited.without_success_in_shutdown(&task, std::future::ready(is_shutting_down)).await;
+                exited.without_success_in_shutdown(&instructions, std::future::ready(is_shutting_down)).await;
             let expected = if is_dropped { (None, Some(SHUTDOWN)) } else { (exited.exit, None) };
-            assert_eq!((ending.exit, ending.circumstances), expected, "{variable} {status}");
+            assert_eq!((ending.exit, ending.circumstances), expected, "{kind:?} {status}");
         }
     }
 }

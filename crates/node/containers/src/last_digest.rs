@@ -2,8 +2,7 @@
 
 use std::io;
 
-use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::LAST_DIGEST_LABEL;
+use mesarch_proto::instructions::Instructions;
 
 /// Maximum length of [`ProvidedImage::pull_failure`], in bytes. Each status of the task repeats it.
 const FAILURE_BYTES_MAX: usize = 500;
@@ -18,7 +17,7 @@ pub(crate) struct ProvidedImage<T> {
 
 /// Calls `provide` with `name` and `must_pull`. After a failure, tries the task's last digest, if it has one.
 pub(crate) async fn provide_or_last<T, F: Future<Output = io::Result<T>>>(
-    task: &TaskInfo,
+    instructions: &Instructions,
     name: &str,
     must_pull: bool,
     provide: impl Fn(String, bool) -> F,
@@ -28,7 +27,7 @@ pub(crate) async fn provide_or_last<T, F: Future<Output = io::Result<T>>>(
         Err(error) => error,
     };
 
-    let Some(digest) = last_digest(task) else { return Err(error) };
+    let Some(digest) = &instructions.last_digest else { return Err(error) };
     let name = format!("{name}@{digest}");
     let Ok(image) = provide(name.clone(), false).await else { return Err(error) };
 
@@ -37,14 +36,8 @@ pub(crate) async fn provide_or_last<T, F: Future<Output = io::Result<T>>>(
     Ok(ProvidedImage { image, name, pull_failure: Some(failure) })
 }
 
-fn last_digest(task: &TaskInfo) -> Option<&str> {
-    task.labels.as_ref()?.labels.iter().rfind(|label| label.key == LAST_DIGEST_LABEL)?.value.as_deref()
-}
-
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::mesos::v1::{Label, Labels};
-
     use super::*;
 
     async fn without_registry(name: String, must_pull: bool) -> io::Result<()> {
@@ -54,10 +47,10 @@ mod tests {
     #[tokio::test]
     async fn only_a_task_with_a_stored_last_digest_starts_without_the_registry() {
         for (digest, starts) in [(Some("sha256:a"), true), (Some("sha256:b"), false), (None, false)] {
-            let label = Label { key: LAST_DIGEST_LABEL.to_owned(), value: digest.map(str::to_owned) };
-            let task = TaskInfo { labels: Some(Labels { labels: vec![label] }), ..TaskInfo::default() };
+            let instructions =
+                Instructions { last_digest: digest.map(str::to_owned), ..Instructions::default() };
 
-            let result = provide_or_last(&task, "app:1", true, without_registry).await;
+            let result = provide_or_last(&instructions, "app:1", true, without_registry).await;
             assert_eq!(result.is_ok(), starts);
             let failure = result.map_or_else(|error| error.to_string(), |image| image.pull_failure.unwrap());
             assert_eq!(failure, "app:1");

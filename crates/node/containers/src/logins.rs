@@ -13,7 +13,8 @@ use std::{
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use bollard::auth::DockerCredentials;
-use mesarch_mesos_api::registry::{DOCKER_HUB, TeamLogin, normalize, registry_of};
+use mesarch_mesos_api::registry::{DOCKER_HUB, normalize, registry_of};
+use mesarch_proto::instructions::TeamLogin;
 use rustix::fs::{CWD, MemfdFlags, Mode, OFlags, ResolveFlags, memfd_create, openat2};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -96,7 +97,7 @@ impl Logins {
         let mut helper_variables = settings.downloads.variables.clone();
         helper_variables.extend(settings.helper_variables.clone());
         Self {
-            team: TeamLogin::of(&container.task),
+            team: container.instructions.registry_login.clone(),
             agent_file: settings.docker_config.clone(),
             helper_variables,
         }

@@ -10,6 +10,7 @@ use std::{
 
 use async_trait::async_trait;
 use futures::future::BoxFuture;
+use mesarch_proto::instructions::{Instructions, TeamLogin};
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo};
 use mesarch_types::ContainerId;
 use rustix::fs::StatVfs;
@@ -43,7 +44,13 @@ pub(crate) trait Runtime: Sync {
 
     /// Reason why `info`, the container of `task` or of its executor, cannot run, if any. The text names the
     /// field.
-    fn refusal(&self, task: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String>;
+    fn refusal(
+        &self,
+        task: &TaskInfo,
+        instructions: &Instructions,
+        info: &ContainerInfo,
+        used: ContainerUse,
+    ) -> Option<String>;
 
     /// See [`Container::start`]. The runtime calls [`Container::fetch`] and [`crate::data::prepare`] before
     /// the program starts.
@@ -143,8 +150,8 @@ pub fn properties(info: Option<&ContainerInfo>) -> Properties {
 ///
 /// # Errors
 /// Returns the error with which the start would fail.
-pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<()> {
-    let container = without_sandbox(settings, task);
+pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo, login: Option<TeamLogin>) -> io::Result<()> {
+    let container = without_sandbox(settings, task, login);
     select(container.task.container.as_ref()).pull(&container).await
 }
 
@@ -153,17 +160,22 @@ pub async fn pull_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<(
 ///
 /// # Errors
 /// Returns an error if the runtime or the registry gives no answer.
-pub async fn resolve_image(settings: Arc<Settings>, task: TaskInfo) -> io::Result<Vec<String>> {
-    let container = without_sandbox(settings, task);
+pub async fn resolve_image(
+    settings: Arc<Settings>,
+    task: TaskInfo,
+    login: Option<TeamLogin>,
+) -> io::Result<Vec<String>> {
+    let container = without_sandbox(settings, task, login);
     select(container.task.container.as_ref()).resolve(&container).await
 }
 
 /// Describes a container that never starts, for the access to its image.
-fn without_sandbox(settings: Arc<Settings>, task: TaskInfo) -> Container {
+fn without_sandbox(settings: Arc<Settings>, task: TaskInfo, login: Option<TeamLogin>) -> Container {
     Container {
         run: RunContainers { settings, id: "pull".into(), group: None },
         kind: ContainerKind::Task,
         task,
+        instructions: Instructions { registry_login: login, ..Instructions::default() },
         sandbox: PathBuf::new(),
         persistent_volumes: Vec::new(),
         default_user: None,

@@ -15,9 +15,9 @@ use std::{
 };
 
 use mesarch_mesos_api::secrets::files;
+use mesarch_proto::instructions::FileOptions;
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::FILE_LABEL_PREFIX;
-use mesarch_types::archive::{self, ARCHIVE_LABEL_PREFIX, Entry, Kind, UNPACKED_BYTES_MAX};
+use mesarch_types::archive::{self, Entry, Kind, UNPACKED_BYTES_MAX};
 use mesarch_types::file_targets;
 use nix::unistd::User;
 
@@ -25,7 +25,7 @@ use crate::{Container, properties, users, volumes::Sandbox};
 
 /// The default mode, as in Compose.
 const READABLE: u32 = 0o444;
-/// The permissions that a label can give: to read and to execute.
+/// The permissions that a file can have: to read and to execute.
 const MODE_MAX: u32 = 0o555;
 
 /// A file that is written, and that the task does not see yet.
@@ -44,24 +44,9 @@ pub(crate) struct FileAccess {
     pub(crate) mode: u32,
 }
 
-/// The value of the label of a task that describes one of its container paths.
-pub(crate) fn path_label<'a>(task: &'a TaskInfo, prefix: &str, path: &str) -> Option<&'a str> {
-    let mut labels = task.labels.iter().flat_map(|all| &all.labels);
-    labels.find(|label| label.key.strip_prefix(prefix) == Some(path)).map(|label| label.value())
-}
-
 impl FileAccess {
-    /// Parses the label of the file at `path`.
-    fn requested(task: &TaskInfo, path: &str) -> Result<Self, String> {
-        let text = path_label(task, FILE_LABEL_PREFIX, path).unwrap_or("::");
-        let invalid =
-            || format!("the label {FILE_LABEL_PREFIX}{path} must be UID:GID:MODE in numbers, not {text:?}");
-        let number = |part: &str, radix| {
-            (!part.is_empty()).then(|| u32::from_str_radix(part, radix)).transpose().map_err(|_| invalid())
-        };
-        let [uid, gid, mode] = text.split(':').collect::<Vec<_>>()[..] else { return Err(invalid()) };
-        let mode = number(mode, 8)?.unwrap_or(READABLE) & MODE_MAX;
-        Ok(Self { uid: number(uid, 10)?, gid: number(gid, 10)?, mode })
+    fn requested(options: &FileOptions) -> Self {
+        Self { uid: options.uid, gid: options.gid, mode: options.mode.unwrap_or(READABLE) & MODE_MAX }
     }
 }
 
@@ -69,9 +54,9 @@ impl FileAccess {
 pub(crate) fn refusal(task: &TaskInfo) -> Option<String> {
     let has_image = properties(task.container.as_ref()).has_image;
     let targets = || files(task).map(|(target, _)| target);
-    let refusal = targets().find_map(|target| match file_targets::refusal(target, has_image, true) {
-        Some(reason) => Some(format!("the file {target:?} {reason}")),
-        None => FileAccess::requested(task, target).err(),
+    let refusal = targets().find_map(|target| {
+        let reason = file_targets::refusal(target, has_image, true)?;
+        Some(format!("the file {target:?} {reason}"))
     });
     Some(format!("container.volumes: {}", refusal.or_else(|| file_targets::conflict(targets()))?))
 }
@@ -136,15 +121,20 @@ fn write(
     let mut written = Vec::new();
     let mut free_bytes = UNPACKED_BYTES_MAX;
     for (number, (target, secret)) in files(&container.task).enumerate() {
-        let access = grant(FileAccess::requested(&container.task, target).map_err(io::Error::other)?);
+        let options = container.instructions.file_options.get(target).cloned().unwrap_or_default();
+        if options.seed_of.is_some() {
+            continue;
+        }
+
+        let access = grant(FileAccess::requested(&options));
         // The agent has replaced references by their values.
         let data =
             &secret.value.as_ref().ok_or_else(|| failed(target, &io::ErrorKind::InvalidInput.into()))?.data;
-        let entries = match path_label(&container.task, ARCHIVE_LABEL_PREFIX, target) {
-            None => vec![Entry { path: String::new(), kind: Kind::File, data: data.to_vec() }],
-            Some("") => archive::unpack(data, &mut free_bytes)
-                .map_err(|reason| failed(target, &io::Error::other(reason)))?,
-            Some(_) => continue,
+        let entries = if options.is_archive {
+            archive::unpack(data, &mut free_bytes)
+                .map_err(|reason| failed(target, &io::Error::other(reason)))?
+        } else {
+            vec![Entry { path: String::new(), kind: Kind::File, data: data.to_vec() }]
         };
         let access_of = |kind: Kind| match kind {
             // A plain command must not be able to add files.
@@ -212,7 +202,7 @@ mod tests {
     use super::*;
     use crate::{ContainerKind, RunContainers, Settings};
 
-    fn task(kind: &str, paths: &[&str], label: &str) -> TaskInfo {
+    fn task(kind: &str, paths: &[&str]) -> TaskInfo {
         let source = json!({ "type": "SECRET", "secret": { "type": "VALUE", "value": { "data": "/wA=" } } });
         let volumes: Vec<_> = paths
             .iter()
@@ -220,7 +210,6 @@ mod tests {
             .collect();
         let task = json!({ "name": "t", "task_id": { "value": "t" }, "agent_id": { "value": "a" },
             "command": { "value": "true" },
-            "labels": { "labels": [{ "key": format!("{FILE_LABEL_PREFIX}{}", paths[0]), "value": label }] },
             "container": { "type": kind, "docker": { "image": "box" }, "volumes": volumes } });
         serde_json::from_value(task).unwrap()
     }
@@ -231,6 +220,7 @@ mod tests {
             run: RunContainers { settings, id: "run".into(), group: None },
             kind: ContainerKind::Task,
             task,
+            instructions: Default::default(),
             sandbox: work_dir.into(),
             persistent_volumes: Vec::new(),
             default_user: None,
@@ -240,18 +230,15 @@ mod tests {
     }
 
     #[test]
-    fn paths_and_labels_are_checked() {
-        let refusal = |kind, paths: &[&str], label| crate::refusal(&task(kind, paths, label));
-        assert_eq!(refusal("DOCKER", &["/run/a", "/run/ab", "/device"], "1::400"), None);
-        assert_eq!(refusal("MESOS", &["secrets/a"], "::"), None);
+    fn paths_are_checked() {
+        let refusal = |kind, paths: &[&str]| crate::refusal(&task(kind, paths), &Default::default());
+        assert_eq!(refusal("DOCKER", &["/run/a", "/run/ab", "/device"]), None);
+        assert_eq!(refusal("MESOS", &["secrets/a"]), None);
         for path in ["", "/", "a", "/a/../b", "//proc/a", "/sys/a", "/./dev/null", "/mnt/mesos/sandbox/a"] {
-            assert!(refusal("DOCKER", &[path], "::").is_some(), "{path}");
+            assert!(refusal("DOCKER", &[path]).is_some(), "{path}");
         }
         for paths in [&["/a"][..], &["."], &["../a"], &["a", "a"]] {
-            assert!(refusal("MESOS", paths, "::").is_some(), "{paths:?}");
-        }
-        for label in ["", "root::", ":-1:", "::8", ":::"] {
-            assert!(refusal("DOCKER", &["/a"], label).is_some(), "{label}");
+            assert!(refusal("MESOS", paths).is_some(), "{paths:?}");
         }
     }
 
@@ -260,15 +247,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let program = Entry { path: "bin/run".to_owned(), kind: Kind::Program, data: "true".into() };
         let archive = archive::pack(&[Entry::folder(""), Entry::folder("bin"), program]);
-        let mut task = task("DOCKER", &["/site", "/.seed/v"], "::");
+        let mut task = task("DOCKER", &["/site", "/.seed/v"]);
         for secret in mesarch_mesos_api::secrets::secrets_mut(&mut task) {
             secret.value.as_mut().unwrap().data = archive.clone().into();
         }
-        for (path, value) in [("/site", ""), ("/.seed/v", "/data")] {
-            let label = json!({ "key": format!("{ARCHIVE_LABEL_PREFIX}{path}"), "value": value });
-            task.labels.as_mut().unwrap().labels.push(serde_json::from_value(label).unwrap());
+        let mut container = container(dir.path(), task);
+        for (path, seed_of) in [("/site", None), ("/.seed/v", Some("/data".to_owned()))] {
+            let options = FileOptions { is_archive: true, seed_of, ..FileOptions::default() };
+            container.instructions.file_options.insert(path.to_owned(), options);
         }
-        let files = write_for_mounts(&container(dir.path(), task), None).unwrap();
+        let files = write_for_mounts(&container, None).unwrap();
         let [site] = &files[..] else { panic!("{files:?}") };
         assert_eq!(fs::read_to_string(site.source.join("bin/run")).unwrap(), "true");
         let modes = ["", "bin/run"].map(|path| site.source.join(path).metadata().unwrap().mode() & 0o7777);
@@ -277,14 +265,16 @@ mod tests {
 
     #[test]
     #[ignore = "system: needs root"]
-    fn a_label_gives_no_special_permissions_and_a_team_no_other_owner() {
+    fn a_mode_gives_no_special_permissions_and_a_team_no_other_owner() {
         for (is_of_team, uid) in [(false, 5), (true, 7)] {
             let dir = tempfile::tempdir().unwrap();
-            let mut task = task("DOCKER", &["/a", "/b"], "5::7770");
+            let mut task = task("DOCKER", &["/a", "/b"]);
             if is_of_team {
                 mesarch_mesos_api::team::mark(task.command.as_mut().unwrap(), "shop");
             }
-            let container = container(dir.path(), task);
+            let mut container = container(dir.path(), task);
+            let options = FileOptions { uid: Some(5), mode: Some(0o7770), ..FileOptions::default() };
+            container.instructions.file_options.insert("/a".to_owned(), options);
             let files = write_for_mounts(&container, Some((7, 8))).unwrap();
             let access = |path: &Path| {
                 path.metadata().map(|found| (found.uid(), found.gid(), found.mode() & 0o7777)).unwrap()
@@ -302,7 +292,7 @@ mod tests {
         let outside = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(outside.path(), dir.path().join("link")).unwrap();
         let link = |path| {
-            let container = container(dir.path(), task("MESOS", &[path], "::"));
+            let container = container(dir.path(), task("MESOS", &[path]));
             let _ = fs::remove_dir_all(directory(&container));
             write_and_link(&container, None)
         };

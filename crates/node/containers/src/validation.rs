@@ -2,6 +2,7 @@
 //! expects.
 
 use mesarch_mesos_api::secrets::is_file;
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{ContainerInfo, NetworkInfo, Resource, TaskInfo, executor_info, linux_info};
 
 use crate::{runtime::select, secret_files, volumes};
@@ -28,14 +29,14 @@ pub(crate) enum ContainerUse {
 }
 
 /// Reason why the container of a task or of its executor cannot run, if any.
-pub fn refusal(task: &TaskInfo) -> Option<String> {
+pub fn refusal(task: &TaskInfo, instructions: &Instructions) -> Option<String> {
     let executor = task.executor.as_ref();
     let (task_use, executor_use) = match executor.map(|executor| executor.r#type()) {
         None => (ContainerUse::Task { in_group: false }, ContainerUse::Nothing),
         Some(executor_info::Type::Default) => (ContainerUse::Task { in_group: true }, ContainerUse::Nothing),
         Some(_) => (ContainerUse::Nothing, ContainerUse::Executor),
     };
-    let check = |info: Option<&ContainerInfo>, used| select(info).refusal(task, info?, used);
+    let check = |info: Option<&ContainerInfo>, used| select(info).refusal(task, instructions, info?, used);
     check(task.container.as_ref(), task_use)
         .or_else(|| secret_files::refusal(task))
         .or_else(|| check(executor?.container.as_ref(), executor_use))

@@ -436,6 +436,7 @@ mod tests {
         let used = crate::validation::ContainerUse::Task { in_group };
         crate::runtime::select(None).refusal(
             &Default::default(),
+            &Default::default(),
             &decode(container.as_bytes()).unwrap(),
             used,
         )

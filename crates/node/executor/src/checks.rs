@@ -17,6 +17,7 @@ use std::{
 };
 
 use mesarch_containers::{Container, ExecError, Running, environment::PATH, process::ProcessId, users};
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{
     CheckInfo, CheckStatusInfo, CommandInfo, HealthCheck, TaskInfo, check_info, check_status_info,
     health_check, network_info::Protocol,
@@ -78,6 +79,7 @@ impl CommandRunner for Arc<Container> {
 /// Starts the checks of a task. They end when the result is dropped.
 pub(super) fn start(
     task: &TaskInfo,
+    instructions: &Instructions,
     running: &Running,
     runner: impl CommandRunner,
     reports: &mpsc::Sender<(String, CheckReport)>,
@@ -89,7 +91,7 @@ pub(super) fn start(
     let held_until = (pid.is_some() && process.is_none()).then(|| Instant::now() + ENDS_WITHIN);
     let reports = Reports { task: task.task_id.value.clone(), process, held_until, sender: reports.clone() };
     let target = CheckTarget { pid, runner };
-    if let Some(chosen) = StackCheck::choose(task, running.image_check.as_deref()) {
+    if let Some(chosen) = StackCheck::choose(task, instructions, running.image_check.as_deref()) {
         // Clients reach a container at its own address, not at loopback. Only root can enter its network.
         let host = running.addresses.first().copied();
         let target = CheckTarget { pid: pid.filter(|_| users::can_switch()), ..target.clone() };
@@ -483,12 +485,17 @@ mod tests {
     async fn reports(task: TaskInfo, answers: &[i32], count: usize) -> Vec<CheckReport> {
         let (sender, mut reports) = mpsc::channel(8);
         let answers = Answers(Arc::new(Mutex::new(answers.iter().copied().collect())));
-        let _checks = start(&task, &Running::default(), answers, &sender);
+        let _checks = start(&task, &Instructions::received(&task), &Running::default(), answers, &sender);
         let mut received = Vec::new();
         while received.len() < count {
             received.push(timeout(Duration::from_secs(20), reports.recv()).await.unwrap().unwrap().1);
         }
         received
+    }
+
+    fn of_service() -> Instructions {
+        let kind = mesarch_proto::instructions::TaskKind::Service.into();
+        Instructions { kind, start_interval_ms: Some(1), ..Instructions::default() }
     }
 
     fn health(grace: f64) -> TaskInfo {
@@ -549,11 +556,7 @@ mod tests {
     async fn the_check_of_a_stack_starts_at_once_reports_changes_and_never_kills() {
         let mut task = health(0.0);
         task.health_check.as_mut().unwrap().delay_seconds = Some(1000.0);
-        let key = mesarch_types::START_INTERVAL_LABEL.into();
-        task.labels
-            .get_or_insert_default()
-            .labels
-            .push(mesarch_proto::mesos::v1::Label { key, value: Some("1".into()) });
+        of_service().hand_over(&mut task);
         let found = reports(task, &[1, 0, 0, 2, 0, 3, NOT_RUN, 4, 5, 0], 3).await;
         let expected = [None, Some("exit status 4".to_owned()), None];
         assert_eq!(found, expected.map(|failure| CheckReport::Health { failure, kill: false }));
@@ -566,7 +569,15 @@ mod tests {
         let (sender, mut reports) = mpsc::channel(8);
         ProcessId::of(pid).unwrap().ended().await.unwrap();
         let running = Running { pid: Some(pid), ..Running::default() };
-        let start = || start(&health(0.0), &running, Answers(Arc::new(Mutex::new([137].into()))), &sender);
+        let start = || {
+            start(
+                &health(0.0),
+                &Instructions::default(),
+                &running,
+                Answers(Arc::new(Mutex::new([137].into()))),
+                &sender,
+            )
+        };
         let _of_zombie = start();
         child.wait().unwrap();
         let _of_missing_process = start();
@@ -660,14 +671,11 @@ mod tests {
             let check = task.health_check.as_mut().unwrap();
             check.set_type(health_check::Type::Tcp);
             check.tcp.get_or_insert_default().port = server.local_addr().unwrap().port().into();
-            let label = mesarch_proto::mesos::v1::Label {
-                key: mesarch_types::START_INTERVAL_LABEL.into(),
-                value: Some("1".into()),
-            };
-            task.labels.get_or_insert_default().labels.push(label);
+            of_service().hand_over(&mut task);
             let running = Running { addresses: vec![[127, 0, 0, 2].into()], ..Running::default() };
             let (sender, mut reports) = mpsc::channel(8);
-            let _checks = start(&task, &running, Answers(Arc::default()), &sender);
+            let _checks =
+                start(&task, &Instructions::received(&task), &running, Answers(Arc::default()), &sender);
             assert_eq!(
                 matches!(reports.recv().await, Some((_, CheckReport::Health { failure: None, .. }))),
                 is_healthy

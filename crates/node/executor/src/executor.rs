@@ -190,10 +190,10 @@ impl Executor {
     fn launch(&mut self, tasks: Vec<TaskInfo>) {
         self.groups += 1;
         let mut to_start = Vec::new();
-        for mut info in tasks {
-            swarm_templates::expand_task(&mut info);
+        for info in tasks {
             let (signals, signal_receiver) = mpsc::channel(QUEUE_MAX);
-            let task = Task::new(info, self.groups, self.nested_container(), signals);
+            let mut task = Task::new(info, self.groups, self.nested_container(), signals);
+            swarm_templates::expand_task(&mut task.info, &task.instructions);
             self.report(task.status(TaskState::TaskStarting, None));
             if self.is_shutting_down {
                 let message = "The executor is shutting down".to_owned();
@@ -227,7 +227,7 @@ impl Executor {
         let Some(task) = self.tasks.get_mut(id).filter(|task| !task.is_killed()) else { return };
 
         let container = self.config.container(task, running.pid.and_then(|pid| ProcessId::of(pid).ok()));
-        let checks = checks::start(&task.info, &running, container, &self.checked_sender);
+        let checks = checks::start(&task.info, &task.instructions, &running, container, &self.checked_sender);
         task.started(running, checks);
 
         let status = task.status(TaskState::TaskRunning, None);

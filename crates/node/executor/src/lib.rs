@@ -134,6 +134,7 @@ impl ExecutorConfig {
             run: self.run.clone(),
             kind: task.container.clone().map_or(ContainerKind::Task, |id| ContainerKind::GroupTask(id.value)),
             task: task.info.clone(),
+            instructions: task.instructions.clone(),
             sandbox: self.sandbox.clone(),
             persistent_volumes: persistent_volumes.collect(),
             default_user: self.user.clone(),

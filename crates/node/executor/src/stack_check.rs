@@ -7,8 +7,8 @@
 use std::time::Duration;
 
 use mesarch_containers::ImageCheck;
-use mesarch_proto::mesos::v1::{HealthCheck, Label, TaskInfo};
-use mesarch_types::{CHECK_PORTS_LABEL, START_INTERVAL_LABEL};
+use mesarch_proto::instructions::Instructions;
+use mesarch_proto::mesos::v1::{HealthCheck, TaskInfo};
 
 const START_INTERVAL_DEFAULT: Duration = Duration::from_secs(1);
 /// Time that a program without a check has to open a port before it is reported as unhealthy, in seconds.
@@ -25,7 +25,7 @@ pub(super) enum CheckSource {
     Nothing,
 }
 
-/// The health check of a task with [`START_INTERVAL_LABEL`].
+/// The health check of an instance.
 #[derive(Debug)]
 pub(super) struct StackCheck {
     pub(super) source: CheckSource,
@@ -34,11 +34,18 @@ pub(super) struct StackCheck {
 }
 
 impl StackCheck {
-    /// Returns `None` for a task without the label or without a health check.
-    pub(super) fn choose(task: &TaskInfo, image: Option<&ImageCheck>) -> Option<Self> {
+    /// Returns `None` for the task of a framework, and without a health check.
+    pub(super) fn choose(
+        task: &TaskInfo,
+        instructions: &Instructions,
+        image: Option<&ImageCheck>,
+    ) -> Option<Self> {
+        if !instructions.is_instance() {
+            return None;
+        }
+
         let given = task.health_check.as_ref()?;
-        let given_interval =
-            label(task, START_INTERVAL_LABEL)?.value().parse().ok().map(Duration::from_millis);
+        let given_interval = instructions.start_interval_ms.map(Duration::from_millis);
         let start_interval = given_interval.unwrap_or(START_INTERVAL_DEFAULT);
         if given.r#type.is_some() {
             return Some(Self { source: CheckSource::Task, check: given.clone(), start_interval });
@@ -50,18 +57,13 @@ impl StackCheck {
                 start_interval: given_interval.or(image.start_interval).unwrap_or(START_INTERVAL_DEFAULT),
             });
         }
-        let numbers = label(task, CHECK_PORTS_LABEL).map_or("", Label::value).split(' ');
-        let ports: Vec<u16> = numbers.filter_map(|number| number.parse().ok()).collect();
+        let ports: Vec<_> =
+            instructions.check_ports.iter().filter_map(|port| u16::try_from(*port).ok()).collect();
         let source = if ports.is_empty() { CheckSource::Nothing } else { CheckSource::Ports(ports) };
         let defaults =
             HealthCheck { grace_period_seconds: Some(PORTS_START_PERIOD), ..HealthCheck::default() };
         Some(Self { source, check: with_timings(defaults, given), start_interval })
     }
-}
-
-/// The labels of the masters follow those of the user, so the last one counts.
-fn label<'a>(task: &'a TaskInfo, key: &str) -> Option<&'a Label> {
-    task.labels.as_ref()?.labels.iter().rfind(|label| label.key == key)
 }
 
 fn with_timings(check: HealthCheck, given: &HealthCheck) -> HealthCheck {
@@ -76,17 +78,22 @@ fn with_timings(check: HealthCheck, given: &HealthCheck) -> HealthCheck {
 
 #[cfg(test)]
 mod tests {
+    use mesarch_proto::instructions::TaskKind;
     use serde_json::{Value, json};
 
     use super::*;
 
-    fn task(check: Value, start_interval: &str, ports: &str) -> TaskInfo {
-        let task = json!({ "name": "t", "task_id": { "value": "t" }, "agent_id": { "value": "a" }, "health_check": check,
-            "labels": { "labels": [
-                { "key": CHECK_PORTS_LABEL, "value": "22" },
-                { "key": START_INTERVAL_LABEL, "value": start_interval },
-                { "key": CHECK_PORTS_LABEL, "value": ports }] } });
-        serde_json::from_value(task).unwrap()
+    fn task(check: Value) -> TaskInfo {
+        TaskInfo { health_check: Some(serde_json::from_value(check).unwrap()), ..TaskInfo::default() }
+    }
+
+    fn instance(start_interval_ms: Option<u64>, ports: &[u32]) -> Instructions {
+        Instructions {
+            kind: TaskKind::Service.into(),
+            start_interval_ms,
+            check_ports: ports.to_vec(),
+            ..Instructions::default()
+        }
     }
 
     fn image() -> ImageCheck {
@@ -100,31 +107,28 @@ mod tests {
 
     #[test]
     fn the_own_check_comes_before_the_image_and_the_image_before_the_ports() {
-        let source = |check, image: Option<&ImageCheck>, ports| {
-            StackCheck::choose(&task(check, "", ports), image).unwrap().source
+        let source = |check, image: Option<&ImageCheck>, ports: &[u32]| {
+            StackCheck::choose(&task(check), &instance(None, ports), image).unwrap().source
         };
-        assert_eq!(source(json!({ "type": "COMMAND" }), Some(&image()), "80"), CheckSource::Task);
-        assert_eq!(source(json!({}), Some(&image()), "80"), CheckSource::Image);
-        assert_eq!(source(json!({}), None, "80 443"), CheckSource::Ports(vec![80, 443]));
-        assert_eq!(source(json!({}), None, ""), CheckSource::Nothing);
+        assert_eq!(source(json!({ "type": "COMMAND" }), Some(&image()), &[80]), CheckSource::Task);
+        assert_eq!(source(json!({}), Some(&image()), &[80]), CheckSource::Image);
+        assert_eq!(source(json!({}), None, &[80, 443]), CheckSource::Ports(vec![80, 443]));
+        assert_eq!(source(json!({}), None, &[]), CheckSource::Nothing);
     }
 
     #[test]
     fn disabled_checks_and_tasks_of_frameworks_ignore_the_image() {
-        let instance = task(json!({}), "", "80");
-        let disabled = TaskInfo { health_check: None, ..instance.clone() };
-        let of_framework = TaskInfo { labels: None, ..instance };
-        assert!(StackCheck::choose(&disabled, Some(&image())).is_none());
-        assert!(StackCheck::choose(&of_framework, Some(&image())).is_none());
+        assert!(StackCheck::choose(&TaskInfo::default(), &instance(None, &[80]), Some(&image())).is_none());
+        assert!(StackCheck::choose(&task(json!({})), &Instructions::default(), Some(&image())).is_none());
     }
 
     #[test]
     fn given_timings_replace_those_of_the_image() {
-        let plain = StackCheck::choose(&task(json!({}), "", ""), Some(&image())).unwrap();
+        let plain = StackCheck::choose(&task(json!({})), &instance(None, &[]), Some(&image())).unwrap();
         assert_eq!((plain.check, plain.start_interval), (image().check, Duration::from_secs(7)));
 
         let given = json!({ "interval_seconds": 2, "consecutive_failures": 1 });
-        let refined = StackCheck::choose(&task(given, "500", ""), Some(&image())).unwrap();
+        let refined = StackCheck::choose(&task(given), &instance(Some(500), &[]), Some(&image())).unwrap();
         let expected =
             HealthCheck { interval_seconds: Some(2.0), consecutive_failures: Some(1), ..image().check };
         assert_eq!((refined.check, refined.start_interval), (expected, Duration::from_millis(500)));

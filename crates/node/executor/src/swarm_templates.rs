@@ -6,15 +6,16 @@
 
 use std::{collections::BTreeMap, env::consts};
 
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{HOST_VARIABLE, SLOT_VARIABLE, text::split_instance_id};
+use mesarch_types::text::split_instance_id;
 
 /// The value of each template, by the text between its braces.
 type Values = BTreeMap<&'static str, String>;
 
 /// Changes only instances of stacks.
-pub(crate) fn expand_task(task: &mut TaskInfo) {
-    let Some(values) = values(task) else { return };
+pub(crate) fn expand_task(task: &mut TaskInfo, instructions: &Instructions) {
+    let Some(values) = values(task, instructions) else { return };
     let environment = task.command.iter_mut().flat_map(|command| &mut command.environment);
     let variables = environment.flat_map(|environment| &mut environment.variables);
     let mut texts: Vec<_> = variables.flat_map(|variable| &mut variable.value).collect();
@@ -30,21 +31,22 @@ pub(crate) fn expand_task(task: &mut TaskInfo) {
     }
 }
 
-fn values(task: &TaskInfo) -> Option<Values> {
-    let variables = &task.command.as_ref()?.environment.as_ref()?.variables;
-    // The masters append their variables to those of the file.
-    let variable = |name: &str| variables.iter().rfind(|variable| variable.name == name)?.value.clone();
+fn values(task: &TaskInfo, instructions: &Instructions) -> Option<Values> {
+    if !instructions.is_instance() {
+        return None;
+    }
+
     let id = &task.task_id.value;
     // The id begins with `STACK_SERVICE.SLOT.`, like the name of a task in Swarm.
     let (service, ..) = split_instance_id(id)?;
     Some(Values::from([
-        (".Task.Slot", variable(SLOT_VARIABLE)?),
+        (".Task.Slot", instructions.slot.to_string()),
         (".Task.ID", id.clone()),
         (".Task.Name", id.clone()),
         (".Service.ID", service.to_owned()),
         (".Service.Name", service.to_owned()),
         (".Node.ID", task.agent_id.value.clone()),
-        (".Node.Hostname", variable(HOST_VARIABLE)?),
+        (".Node.Hostname", instructions.host.clone()),
         (".Node.Platform.OS", consts::OS.to_owned()),
         (".Node.Platform.Architecture", consts::ARCH.to_owned()),
     ]))
@@ -64,6 +66,7 @@ fn expand(text: &str, values: &Values) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mesarch_proto::instructions::TaskKind;
     use mesarch_proto::mesos::v1::{Parameter, environment::Variable};
 
     use super::*;
@@ -77,13 +80,15 @@ mod tests {
         };
         let mut task = TaskInfo::default();
         task.task_id.value = "shop_web.eu.2.1f00-ab".to_owned();
-        let variables =
-            [("A", text), (HOST_VARIABLE, "node1"), (if is_instance { SLOT_VARIABLE } else { "B" }, "2")];
+        let variables = [("A", text), ("MESARCH_SLOT", "7")];
         task.command.get_or_insert_default().environment.get_or_insert_default().variables =
             variables.map(variable).into();
         let docker = task.container.get_or_insert_default().docker.get_or_insert_default();
         docker.parameters.push(Parameter { key: "hostname".to_owned(), value: text.to_owned() });
-        expand_task(&mut task);
+        let kind = if is_instance { TaskKind::Service } else { TaskKind::Framework };
+        let instructions =
+            Instructions { kind: kind.into(), slot: 2, host: "node1".into(), ..Default::default() };
+        expand_task(&mut task, &instructions);
         let value = task.command.unwrap().environment.unwrap().variables.remove(0).value.unwrap();
         [value, task.container.unwrap().docker.unwrap().parameters.remove(0).value]
     }

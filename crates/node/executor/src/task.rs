@@ -5,13 +5,14 @@ use std::{net::IpAddr, time::Duration};
 use bytes::Bytes;
 use mesarch_containers::{Ending, Running, data::mount_refusal, properties};
 use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{
     CheckStatusInfo, ContainerId, ContainerStatus, KillPolicy, NetworkInfo, TaskInfo, TaskState, TaskStatus,
     network_info::{IpAddress, Protocol},
     task_status::Reason,
 };
 use mesarch_proto::report::{ChosenCheck, EndCause, InstanceReport};
-use mesarch_types::{SLOT_VARIABLE, data::MountRefusal};
+use mesarch_types::data::MountRefusal;
 use rustix::process::Signal;
 use tokio::{sync::mpsc, task::JoinSet, time::Instant};
 
@@ -26,6 +27,7 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Task {
     pub(super) info: TaskInfo,
+    pub(super) instructions: Instructions,
     /// Number of the task's group.
     pub(super) group: u64,
     /// Id of the nested container. `None` if the task runs in the container of its executor.
@@ -63,6 +65,7 @@ impl Task {
         signals: mpsc::Sender<Signal>,
     ) -> Self {
         Self {
+            instructions: Instructions::received(&info),
             info,
             group,
             container,
@@ -80,7 +83,7 @@ impl Task {
 
     /// Handles the start of the task's program.
     pub(super) fn started(&mut self, running: Running, checks: JoinSet<()>) {
-        let chosen = StackCheck::choose(&self.info, running.image_check.as_deref());
+        let chosen = StackCheck::choose(&self.info, &self.instructions, running.image_check.as_deref());
         self.check_source = chosen.map(|chosen| chosen.source);
         self.healthy = if self.check_source == Some(CheckSource::Nothing) { Some(true) } else { None };
 
@@ -213,14 +216,9 @@ impl Task {
         TaskStatus { reason, limitation, data, ..self.status(state, Some(message)) }
     }
 
-    fn is_instance(&self) -> bool {
-        let environment = self.info.command.iter().flat_map(|command| &command.environment);
-        environment.flat_map(|all| &all.variables).any(|variable| variable.name == SLOT_VARIABLE)
-    }
-
     /// The `data` of an update, which only the scheduler of the task reads.
     fn data(&self, state: TaskState, end_cause: EndCause) -> Option<Bytes> {
-        if !self.is_instance() {
+        if !self.instructions.is_instance() {
             return if state == TaskState::TaskRunning { self.running.details.clone() } else { None };
         }
 

@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use mesarch_proto::mesos::v1::container_info::DockerInfo;
 use mesarch_proto::mesos::v1::environment::{Variable, variable};
 use mesarch_proto::mesos::v1::{
-    CommandInfo, DurationInfo, Environment, KillPolicy, Label, Parameter, Secret, TaskInfo, command_info,
+    CommandInfo, DurationInfo, Environment, KillPolicy, Parameter, Secret, TaskInfo, command_info,
 };
 use mesarch_proto::stack::{Job, Service, Update, job::Overlap};
-use mesarch_types::ENTRYPOINT_WORDS_LABEL;
 
 use crate::container::{self, Runtime};
 use crate::dependencies::{self, Relations};
@@ -228,17 +227,19 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
         container: if needs_container { Some(container) } else { None },
         health_check: health::finish(&field, draft.check, runtime, &draft.service),
         kill_policy: Some(KillPolicy { grace_period }),
-        labels: mounts.labels,
         ..TaskInfo::default()
     };
-    if entrypoint_words > 0 {
-        let label =
-            Label { key: ENTRYPOINT_WORDS_LABEL.to_owned(), value: Some(entrypoint_words.to_string()) };
-        task.labels.get_or_insert_default().labels.push(label);
-    }
     resources::finish(&field, draft.resources, &mut task);
 
-    Service { task: Some(task), external_volumes: mounts.external_volumes, ..draft.service }
+    Service {
+        task: Some(task),
+        external_volumes: mounts.external_volumes,
+        file_options: mounts.file_options,
+        mount_options: mounts.mount_options,
+        anonymous_volumes: mounts.anonymous_volumes,
+        entrypoint_words: entrypoint_words as u32,
+        ..draft.service
+    }
 }
 
 pub(crate) fn shell_command(line: Option<String>) -> CommandInfo {

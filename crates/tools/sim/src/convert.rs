@@ -7,6 +7,7 @@ use bytes::Bytes;
 use mesarch_agent_core::{self as agent, MasterMessage};
 use mesarch_leader_core::{Attach, FromAgent, LinkHandshake, ToAgent};
 use mesarch_mesos_api::convert::resources_from_v1;
+use mesarch_proto::instructions::{Instructions, data_volume::Scope};
 use mesarch_proto::mesos::v1::{
     AgentInfo, DomainInfo, TaskInfo, TaskStatus,
     domain_info::{FaultDomain, fault_domain},
@@ -22,8 +23,7 @@ use mesarch_state::{
 use mesarch_types::{
     AgentCapabilities, Disk, ExecutorId, FrameworkId, Millis, Resource, Resources, Role, Source, TaskId,
     TaskKey,
-    data::DataUse,
-    data::{LOCAL_LABEL, SHARED_LABEL, VolumeId},
+    data::{DataUse, VolumeId},
     parse_resources,
 };
 use prost::Message;
@@ -62,7 +62,7 @@ pub(crate) struct Program {
     pub(crate) has_check: bool,
     /// True for a container. The only image has a VOLUME.
     pub(crate) has_image: bool,
-    /// The first volume that the labels name. Only the services of `edits.rs` have several.
+    /// The first volume that the instructions name. Only the services of `edits.rs` have several.
     pub(crate) volume: Option<VolumeId>,
     pub(crate) mounts: Mounts,
 }
@@ -71,9 +71,9 @@ impl Program {
     /// Returns `None` for the task of a simulated scheduler.
     pub(crate) fn of(info: &Bytes) -> Option<Self> {
         let task = instance_task(info)?;
-        let mut labels = task.labels.iter().flat_map(|labels| &labels.labels);
-        let label = labels.find(|label| [LOCAL_LABEL, SHARED_LABEL].contains(&label.key.as_str()));
-        let volume = label.map(|label| VolumeId::from(label.value()));
+        let guarded = Instructions::of_task(info).volumes;
+        let first = guarded.iter().find(|volume| volume.scope() != Scope::External);
+        let volume = first.map(|volume| VolumeId::from(volume.id.as_str()));
         let volumes = task.container.iter().flat_map(|container| &container.volumes);
         let mounts = volumes.map(|volume| (volume.container_path.clone(), Mount::of(volume))).collect();
         Some(Self {

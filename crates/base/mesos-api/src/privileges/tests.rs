@@ -188,14 +188,10 @@ fn a_team_may_only_read_the_time_zone_of_the_agent() {
         task("container.volumes", json!([{"host_path": source, "container_path": target, "mode": mode}]))
     };
     for path in ["/etc/localtime", "/etc/timezone"] {
-        let mut task = mounting(path, path, "RO");
+        let task = mounting(path, path, "RO");
         assert!(is_confined(&task) && !needs_user_namespace(&task), "{path}");
         assert!(is_privileged(&mounting(path, path, "RW")));
         assert!(is_privileged(&mounting("/etc/shadow", path, "RO")));
-        let key = format!("{MOUNT_LABEL_PREFIX}{path}");
-        let label = mesarch_proto::mesos::v1::Label { key, value: Some("Z".to_owned()) };
-        task.labels.get_or_insert_default().labels.push(label);
-        assert!(is_privileged(&task));
     }
     assert!(is_privileged(&mounting("/etc/shadow", "/etc/shadow", "RO")));
 }

@@ -42,7 +42,7 @@ const CHOICES_MAX: usize = 2 * LAUNCHES_MAX;
 const BEST_AGENT_WAIT: Millis = Millis::from_secs(2);
 /// Upper estimate of what a task counts in its team's share besides its template, in bytes.
 const TASK_OVERHEAD_BYTES: usize = 16 * 1024;
-/// Upper estimate of what each port adds to a task with its mapping, its variable and its label, in bytes.
+/// Upper estimate of what each port adds to a task with its mapping, variable and instructions, in bytes.
 const PORT_OVERHEAD_BYTES: usize = 128;
 
 /// The agent for a request.
@@ -230,7 +230,7 @@ fn choose<'a>(
     let mut agents = candidates(view, request, chosen, supply)?;
 
     let port_count = template.ports.len() + checked_exposed_ports(template).len();
-    let task_bytes = template.task.len() + TASK_OVERHEAD_BYTES + port_count * PORT_OVERHEAD_BYTES;
+    let task_bytes = template.task_bytes() + TASK_OVERHEAD_BYTES + port_count * PORT_OVERHEAD_BYTES;
     supply.free_task_bytes = supply.free_task_bytes.checked_sub(task_bytes).ok_or(WaitReason::TeamShare)?;
 
     let takes_any = takes_any_offer(view, request);

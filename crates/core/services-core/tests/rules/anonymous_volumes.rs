@@ -63,8 +63,8 @@ fn rule_12_only_the_first_of_several_replicas_keeps_its_anonymous_volumes() {
     let cluster = running(2);
     let id = cluster.stack().slot_volume("db");
 
-    assert_eq!(cluster.data_labels("db.1")[..2], [format!("local {id}"), format!("unbound {id}")]);
-    assert!(cluster.data_labels("db.2").is_empty());
+    assert_eq!(cluster.guarded_data("db.1")[..2], [format!("local {id}"), format!("unbound {id}")]);
+    assert!(cluster.guarded_data("db.2").is_empty());
     assert_eq!(location(&cluster), None);
 }
 
@@ -99,7 +99,7 @@ fn rule_12_a_single_replica_binds_the_newest_copy() {
 
         assert_eq!(cluster.task("db.1").agent, home, "{steps:?}");
         assert_eq!(location(&cluster), Some(Location::Local(home)), "{steps:?}");
-        assert_eq!(cluster.data_labels("db.1")[1], "stack shop");
+        assert_eq!(cluster.guarded_data("db.1").len(), 1, "the slot is bound");
     }
 }
 

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_proto::{
+    instructions::Instructions,
     mesos::v1::{AgentInfo, TaskInfo, TaskStatus},
     report::InstanceReport,
     stack as pb,
@@ -85,6 +86,10 @@ pub(crate) fn with_volume(service: pb::Service) -> pb::Service {
 
 pub(crate) fn info(task: &Task) -> TaskInfo {
     TaskInfo::decode(task.spec.info.clone()).unwrap()
+}
+
+pub(crate) fn instructions(task: &Task) -> Instructions {
+    Instructions::of_task(&task.spec.info)
 }
 
 pub(crate) fn program(task: &Task) -> String {

@@ -7,7 +7,6 @@ use mesarch_state::{
     command::{ChangeStack, StackChange},
     model::stack::{Consent, Phase, Revision, WaitReason},
 };
-use mesarch_types::data::{ANONYMOUS_VOLUME_LABEL, COVERED_LABEL};
 use serde_json::{Value, json};
 
 use crate::{
@@ -336,8 +335,7 @@ pub(crate) fn with_tmpfs(value: &str, mut service: pb::Service) -> pb::Service {
 }
 
 fn with_anonymous(path: &str, mut service: pb::Service) -> pb::Service {
-    let labels = json!({"labels": [{"key": ANONYMOUS_VOLUME_LABEL, "value": path}]});
-    service.task.as_mut().unwrap().labels = serde_json::from_value(labels).unwrap();
+    service.anonymous_volumes = vec![path.to_owned()];
     service
 }
 
@@ -384,8 +382,7 @@ fn a_mount_that_covers_an_anonymous_volume_needs_consent_once() {
     assert_eq!(cluster.deploy(&covered).deploy_needs(&covered), NOTHING);
 
     cluster.run(60);
-    let labels = info(&cluster.task("db.1")).labels.unwrap().labels;
-    assert!(labels.iter().any(|label| label.key == COVERED_LABEL && label.value() == "/var/lib/db"));
+    assert_eq!(instructions(&cluster.task("db.1")).covered_paths, ["/var/lib/db"]);
 }
 
 #[test]

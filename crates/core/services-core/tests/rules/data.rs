@@ -1,9 +1,7 @@
 //! An instance starts only where its data is.
 
 use mesarch_proto::{
-    mesos::v1::{Label, Labels, command_info::Uri},
-    report::InstanceReport,
-    stack as pb,
+    instructions::FileOptions, mesos::v1::command_info::Uri, report::InstanceReport, stack as pb,
 };
 use mesarch_services_core::{
     Finding, Inputs, Pull, PullResults, Simulation, compile, decide, end_conflict, explain, framework_spec,
@@ -16,10 +14,7 @@ use mesarch_state::{
     },
     model::stack::{Location, WaitReason},
 };
-use mesarch_types::{
-    AgentId, TaskState,
-    data::{DATA_LABEL_PREFIX, VolumeId},
-};
+use mesarch_types::{AgentId, TaskState, data::VolumeId};
 use serde_json::json;
 
 use crate::{
@@ -82,14 +77,19 @@ impl Cluster {
         explain(self.state(), &self.simulation.conditions, self.stack(), "db", slot).unwrap_or_default()
     }
 
-    pub(crate) fn data_labels(&self, prefix: &str) -> Vec<String> {
-        let labels = info(&self.task(prefix)).labels.unwrap().labels;
-        labels
-            .iter()
-            .filter_map(|label| {
-                Some(format!("{} {}", label.key.strip_prefix(DATA_LABEL_PREFIX)?, label.value()))
-            })
-            .collect()
+    /// Describes the volumes in the instructions of a task.
+    pub(crate) fn guarded_data(&self, prefix: &str) -> Vec<String> {
+        let mut lines = Vec::new();
+        for volume in instructions(&self.task(prefix)).volumes {
+            lines.push(format!("{} {}", volume.scope().as_str_name().to_lowercase(), volume.id));
+            if volume.is_unbound {
+                lines.push(format!("unbound {}", volume.id));
+            }
+            if volume.was_used {
+                lines.push(format!("used {}", volume.id));
+            }
+        }
+        lines
     }
 }
 
@@ -132,7 +132,7 @@ fn rule_12_a_host_path_keeps_its_writer_through_any_number_of_crashes() {
         cluster.crash("db").run(100);
         assert_eq!(cluster.host_of("db"), host);
     }
-    assert_eq!(cluster.data_labels("db")[0], "local shop:/srv/db");
+    assert_eq!(cluster.guarded_data("db")[0], "local shop:/srv/db");
 }
 
 #[test]
@@ -179,7 +179,7 @@ fn rule_11_the_only_writer_of_shared_data_is_replaced_only_on_request() {
         let db =
             pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", service("db", "v1", replicas)) };
         cluster.deploy(&[db]).run(60);
-        assert_eq!(cluster.data_labels("db")[0], "shared shop:/srv/db");
+        assert_eq!(cluster.guarded_data("db")[0], "shared shop:/srv/db");
         cluster.lose(&cluster.task("db.1").agent);
         assert_eq!(cluster.run(600), expected);
         assert!(cluster.tasks("db").iter().all(|task| task.agent != cluster.agents[0]));
@@ -239,7 +239,7 @@ fn rule_12_the_volume_of_an_image_is_ephemeral_in_runs_and_caches() {
     for service in [pb::Service { is_ephemeral: true, ..db("mute") }, job("db", "mute", pb::Job::default())] {
         let mut cluster = Cluster::with(&[image(service)]);
         cluster.start_with_image_volume();
-        assert!(cluster.data_labels("db").is_empty() && cluster.state().volumes().next().is_none());
+        assert!(cluster.guarded_data("db").is_empty() && cluster.state().volumes().next().is_none());
     }
 }
 
@@ -308,11 +308,17 @@ fn the_plan_says_where_the_data_is_and_names_silent_agents() {
 #[test]
 fn the_plan_says_that_a_folder_fills_a_new_volume() {
     for (target, expected) in
-        [("/data", "starts on node0 as a copy of its folder"), ("", "starts empty on node0")]
+        [(Some("/data"), "starts on node0 as a copy of its folder"), (None, "starts empty on node0")]
     {
         let mut service = with_volume(db("v1"));
-        let label = Label { key: "mesarch.archive:/.seed/data".into(), value: Some(target.into()) };
-        service.task.as_mut().unwrap().labels = Some(Labels { labels: vec![label] });
+        let source = json!({"type": "SECRET", "secret": {}});
+        let file = json!({"mode": "RO", "container_path": "/.seed/data", "source": source});
+        let container = service.task.as_mut().unwrap().container.as_mut().unwrap();
+        container.volumes.push(serde_json::from_value(file).unwrap());
+        let options =
+            FileOptions { is_archive: true, seed_of: target.map(str::to_owned), ..Default::default() };
+        service.file_options.insert("/.seed/data".to_owned(), options);
+
         let simulation = Cluster::new(1).deploy(&[service]).simulation.clone();
         assert_eq!(
             plan(None, simulation, SHOP).services.remove(0).notes,
@@ -656,7 +662,7 @@ fn rule_19_a_stack_of_another_team_does_not_end_late_instances_with_its_name() {
 fn rule_12_shared_data_must_exist_from_its_first_use_until_it_is_assigned() {
     let mut cluster = Cluster::new(2);
     cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
-    let must_exist = |cluster: &Cluster| cluster.data_labels("db").contains(&format!("used {PATH}"));
+    let must_exist = |cluster: &Cluster| cluster.guarded_data("db").contains(&format!("used {PATH}"));
     cluster.deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
     assert!(!must_exist(&cluster));
     let first = cluster.task("db").agent;
@@ -687,7 +693,7 @@ fn rule_12_data_that_was_ephemeral_does_not_return_to_its_old_copy_by_itself() {
     let first = cluster.agents[0].clone();
     cluster.drain(&first).run(60);
     assert_eq!(cluster.host_of("db"), 1);
-    assert!(cluster.data_labels("db").is_empty());
+    assert!(cluster.guarded_data("db").is_empty());
 
     assert!(cluster.finds("data", 1, files()).deploy(&durable).run(60).is_empty());
     assert_eq!(cluster.waits("db"), [WaitReason::VolumeCopies]);
@@ -706,7 +712,7 @@ fn rule_12_a_named_volume_that_binds_a_directory_goes_to_the_agent_with_its_file
         let mut cluster = Cluster::new(3);
         cluster.finds(PATH, host, files()).deploy(&services).run(60);
         assert_eq!(cluster.host_of("db"), host);
-        assert_eq!(cluster.data_labels("db")[0], "local shop:/srv/db");
+        assert_eq!(cluster.guarded_data("db")[0], "local shop:/srv/db");
     }
 }
 

@@ -1,12 +1,11 @@
 //! The choice of a check, and its two thresholds: not ready, and replaced.
 
 use mesarch_proto::{
-    fields,
     report::{ChosenCheck, InstanceReport},
     stack as pb,
 };
 use mesarch_state::{command::StackChange, model::stack::Revision};
-use mesarch_types::{CHECK_PORTS_LABEL, TaskState};
+use mesarch_types::TaskState;
 use serde_json::json;
 
 use crate::cluster::*;
@@ -171,19 +170,18 @@ fn exposing(ranges: &[(u32, u32, bool)]) -> pb::Service {
     }
 }
 
-fn checked_ports(service: pb::Service) -> String {
-    let labels = info(&Cluster::with(&[service]).task("web")).labels.unwrap().labels;
-    labels.into_iter().find(|label| label.key == CHECK_PORTS_LABEL).unwrap().value.unwrap()
+fn checked_ports(service: pb::Service) -> Vec<u32> {
+    instructions(&Cluster::with(&[service]).task("web")).check_ports
 }
 
 #[test]
 fn exposed_tcp_ports_give_the_default_check() {
     let ranges = [(70, 72, false), (53, 53, true), (8000, 8000, false)];
-    assert_eq!(checked_ports(exposing(&ranges)), "8000 70 71 72");
-    assert_eq!(checked_ports(exposing(&[(1, 65_535, false)])).split(' ').count(), 512);
+    assert_eq!(checked_ports(exposing(&ranges)), [8000, 70, 71, 72]);
+    assert_eq!(checked_ports(exposing(&[(1, 65_535, false)])).len(), 512);
 
     let ports = vec![pb::Port { target: 81, ..Default::default() }];
-    assert_eq!(checked_ports(pb::Service { ports, ..exposing(&ranges) }), "81");
+    assert_eq!(checked_ports(pb::Service { ports, ..exposing(&ranges) }), [81]);
 }
 
 #[test]
@@ -215,10 +213,7 @@ fn the_executor_learns_all_tcp_ports_on_which_the_program_may_listen() {
     let port = |target, host, is_udp| pb::Port { target, host, is_udp, ..Default::default() };
     let ports = vec![port(81, 31001, false), port(53, 31002, true), port(82, 31003, false)];
     let plain = pb::Service { ports, ..without_check(web("v1")) };
-    for (service, expected) in [(plain.clone(), "31001 31003"), (in_docker(plain, json!([])), "81 82")] {
-        let task = Cluster::with(&[service]).task("web");
-        assert!(
-            fields::TaskInfo(&task.spec.info).labels().any(|label| label == (CHECK_PORTS_LABEL, expected))
-        );
+    for (service, expected) in [(plain.clone(), [31001, 31003]), (in_docker(plain, json!([])), [81, 82])] {
+        assert_eq!(checked_ports(service), expected);
     }
 }

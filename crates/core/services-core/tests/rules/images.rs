@@ -3,7 +3,7 @@
 use mesarch_proto::{report::InstanceReport, stack as pb};
 use mesarch_services_core::{Inputs, PresentImages, Simulation, TagOutcome, check_tags, plan};
 use mesarch_state::command::StackChange;
-use mesarch_types::{LAST_DIGEST_LABEL, TaskState};
+use mesarch_types::TaskState;
 use serde_json::json;
 
 use crate::cluster::*;
@@ -92,7 +92,7 @@ fn rule_18_the_registry_of_a_scheduled_job_can_only_cause_a_warning() {
 #[test]
 fn rule_18_an_image_without_a_digest_stays_until_a_registry_has_its_tag() {
     let mut cluster = Cluster::with(&app(false, None));
-    start(&mut cluster, &[]);
+    start(&mut cluster, InstanceReport::default());
 
     for answer in [Ok(Vec::new()), Err("no such repository".to_owned())] {
         assert!(matches!(outcome(&cluster, true, answer), TagOutcome::Keep(_)));
@@ -101,7 +101,7 @@ fn rule_18_an_image_without_a_digest_stays_until_a_registry_has_its_tag() {
 }
 
 fn last_digest(cluster: &Cluster) -> Option<String> {
-    info(&cluster.task("app")).labels?.labels.into_iter().find(|label| label.key == LAST_DIGEST_LABEL)?.value
+    instructions(&cluster.task("app")).last_digest
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Runs and schedules.
 
 use mesarch_proto::{
-    mesos::v1::{Environment, Label, Labels, TaskStatus, environment::Variable},
+    mesos::v1::{Environment, TaskStatus, environment::Variable},
     stack::{self as pb, Job, job::Overlap},
 };
 use mesarch_services_core::{compile, next_run};
@@ -14,7 +14,7 @@ use mesarch_state::{
     },
     outcome::StackError,
 };
-use mesarch_types::{COMPOSE_LABEL_PREFIX, ENTRYPOINT_WORDS_LABEL, Reason, Source, TaskState, UpdateUuid};
+use mesarch_types::{COMPOSE_LABEL_PREFIX, Reason, Source, TaskState, UpdateUuid};
 use prost::Message;
 
 use crate::cluster::*;
@@ -283,8 +283,7 @@ fn a_one_off_command_runs_beside_the_data_with_the_entry_point_and_without_ports
     let task = db.task.as_mut().unwrap();
     let command = task.command.as_mut().unwrap();
     (command.shell, command.arguments) = (Some(false), vec!["serve".into()]);
-    let label = Label { key: ENTRYPOINT_WORDS_LABEL.into(), value: Some("1".into()) };
-    task.labels = Some(Labels { labels: vec![label] });
+    db.entrypoint_words = 1;
     let mut cluster = Cluster::with(&[db]);
     let instance = cluster.task("db.");
     cluster.change(StackChange::RunOnce(request("db", &["vacuum"]))).run(5);

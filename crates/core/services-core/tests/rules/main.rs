@@ -23,6 +23,7 @@ mod since_backup;
 mod stale_steps;
 mod stalls;
 mod surveys;
+mod task_instructions;
 mod user_namespaces;
 mod volumes;
 mod zones;

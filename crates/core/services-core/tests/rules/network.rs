@@ -8,8 +8,8 @@ use mesarch_proto::{
 };
 use mesarch_routes::{Lookup, Table};
 use mesarch_services_core::{
-    Affected, RouteFeed, RouteIndex, StackRoutes, compile, discovery_advice, framework_spec, open_ports, plan,
-    ready_instances, traefik,
+    Affected, RouteFeed, RouteIndex, StackRoutes, compile, discovery_advice, framework_spec, open_ports,
+    plan, ready_instances, traefik,
 };
 use mesarch_state::{
     Command, Outcome,
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 
 use crate::{
     agents::{restore, restore_without_agents},
-    cluster::{Cluster, SHOP, global, in_docker, info, job, program, service, web},
+    cluster::{Cluster, SHOP, global, in_docker, info, instructions, job, program, service, web},
 };
 
 fn container(name: &str, replicas: u32) -> pb::Service {
@@ -370,8 +370,7 @@ fn a_global_service_gets_names_with_the_first_service_that_it_can_call() {
     let logs = || global(container("logs", 1));
     let mut cluster = Cluster::with(&[logs()]);
     cluster.deploy(&[logs(), container("db", 1)]).run(300);
-    let labels = cluster.tasks("logs").into_iter().flat_map(|task| info(&task).labels.unwrap().labels);
-    assert_eq!(labels.filter(|label| label.value() == "shop/logs names").count(), 3);
+    assert_eq!(cluster.tasks("logs").iter().filter(|task| instructions(task).uses_service_dns).count(), 3);
 }
 
 #[test]
@@ -403,8 +402,8 @@ fn an_instance_publishes_only_the_ports_and_addresses_of_its_file() {
     ] {
         let port = pb::Port { target: 3000, published, host, address: address.into(), is_udp: false };
         let cluster = Cluster::with(&[pb::Service { ports: vec![port.clone()], ..service("web", "run", 1) }]);
-        let ports = mesarch_mesos_api::ports::host_ports(&info(&cluster.task("web")));
-        assert_eq!(ports[0].address.map(|address| address.to_string()).as_deref(), on_own_agent, "{port:?}");
+        let ports = instructions(&cluster.task("web")).ports;
+        assert_eq!(ports[0].address.as_deref(), on_own_agent, "{port:?}");
         let mut index = RouteIndex::default();
         let routes = StackRoutes::of(cluster.state(), SHOP, &StackRoutes::default());
         index.set(&SHOP.into(), routes, &mut Affected::default());
@@ -434,7 +433,7 @@ fn a_container_has_a_port_on_its_agent_only_if_its_file_asks_for_one() {
     ] {
         let cluster = Cluster::with(std::slice::from_ref(&service));
         let task = info(&cluster.task("web"));
-        assert_eq!(mesarch_mesos_api::ports::host_ports(&task).len(), expected.len(), "{service:?}");
+        assert_eq!(instructions(&cluster.task("web")).ports.len(), expected.len(), "{service:?}");
         assert_eq!(task.resources.iter().all(|resource| resource.name != "ports"), expected.is_empty());
 
         let mappings = task.container.unwrap().docker.unwrap().port_mappings;
@@ -494,7 +493,7 @@ fn a_fixed_port_needs_no_offer_and_has_one_user_for_each_protocol() {
     let range = (10_000..=10_100).map(|port| (port, true));
     let dns = fixed("a", range.chain([(53, false), (53, true)]));
     cluster.deploy(&[dns, fixed("b", [(10_050, true)]), fixed("c", [(10_050, false)])]).run(60);
-    assert_eq!(mesarch_mesos_api::ports::host_ports(&info(&cluster.task("a"))).len(), 103);
+    assert_eq!(instructions(&cluster.task("a")).ports.len(), 103);
     assert_eq!(cluster.waits("b"), [WaitReason::Ports]);
     assert_eq!(cluster.tasks("c").len(), 1);
 
@@ -523,11 +522,13 @@ fn a_port_on_every_agent_is_no_fixed_tcp_port() {
 fn only_a_container_asks_for_names() {
     let report = job("report", "exit", pb::Job { schedule: "@daily".into(), ..Default::default() });
     let cluster = Cluster::with(&[container("web", 1), service("db", "run", 1), report]);
-    let label = |prefix| {
-        info(&cluster.task(prefix)).labels.unwrap().labels.into_iter().find(|it| it.key == "mesarch.service")
-    };
-    assert_eq!(label("web").unwrap().value(), "shop/web names");
-    assert_eq!(label("db"), None);
+    for (name, expected) in [("web", true), ("db", false)] {
+        let sent = instructions(&cluster.task(name));
+        assert_eq!(
+            (sent.service.as_str(), sent.has_own_network, sent.uses_service_dns),
+            (name, expected, expected)
+        );
+    }
 }
 
 #[test]

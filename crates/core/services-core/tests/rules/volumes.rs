@@ -1,4 +1,4 @@
-//! Single decisions about the records, labels and users of volumes. `data.rs` has the longer scenarios.
+//! Single decisions about the records and users of volumes. `data.rs` has the longer scenarios.
 
 use mesarch_proto::stack as pb;
 use mesarch_services_core::{Finding, compile, end_conflict, framework_spec, running_users};
@@ -32,19 +32,19 @@ fn schedule(cluster: &mut Cluster, stack: &str) {
 }
 
 #[test]
-fn the_labels_tell_the_agent_how_to_guard_a_volume() {
+fn the_instructions_tell_the_agent_how_to_guard_a_volume() {
     let own = with_volume(db("v1"));
     let external = pb::Service { external_volumes: vec!["data".into()], ..own.clone() };
 
-    for (service, finding, label) in [
+    for (service, finding, expected) in [
         (external.clone(), files(), "external data"),
         (external, shared(), "shared data"),
         (ephemeral(own), shared(), "shared data"),
     ] {
         let mut cluster = Cluster::new(1);
         cluster.finds("data", 0, finding).deploy(&[service]).run(1);
-        assert_eq!(cluster.data_labels("db")[0], label);
-        assert!(cluster.data_labels("db").contains(&"stack shop".to_owned()));
+        assert_eq!(cluster.guarded_data("db")[0], expected);
+        assert_eq!(instructions(&cluster.task("db")).stack, "shop");
     }
 }
 

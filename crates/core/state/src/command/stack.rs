@@ -288,8 +288,8 @@ pub struct InstanceLaunch {
     /// The ports on the agent, one for each of the template's `agent_ports`.
     #[n(5)]
     pub ports: Vec<u16>,
-    /// Encoding of a `mesos.v1.TaskInfo` that is merged into the template. The log thus has a template's
-    /// files only once, however often its instances fail.
+    /// Encoding of a `mesos.v1.TaskInfo` with instructions. Both are merged with those of the template. The
+    /// log thus has a template's files only once, however often its instances fail.
     #[serde(serialize_with = "json::message::<TaskInfo, _>")]
     #[cbor(n(6), with = "cbor")]
     pub overlay: Bytes,

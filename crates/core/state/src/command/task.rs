@@ -71,7 +71,8 @@ pub struct TaskSpec {
     /// Id of the task.
     #[n(0)]
     pub id: TaskId,
-    /// Canonical encoding of `mesos.v1.TaskInfo`.
+    /// Canonical encoding of `mesos.v1.TaskInfo`. An instance of a stack has its
+    /// [instructions](mesarch_proto::instructions::Instructions::of_task) beside it.
     #[cbor(n(1), with = "cbor")]
     #[serde(serialize_with = "json::message::<TaskInfo, _>")]
     pub info: Bytes,

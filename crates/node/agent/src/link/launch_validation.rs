@@ -16,6 +16,7 @@ use mesarch_mesos_api::{
     secrets::without_file_values,
 };
 use mesarch_proto::{
+    instructions::Instructions,
     link,
     mesos::v1::{self, CommandInfo, ExecutorInfo, FrameworkInfo, TaskInfo, executor_info, value},
 };
@@ -73,9 +74,9 @@ impl LaunchValidator {
             Some(info) => self.executor_spec(info),
             None => self.command_executor(&task, &key.framework),
         };
-        let login = launch.registry_login.as_deref();
+        let login = launch.registry_login.as_ref();
         let (info, refused) = match self.secrets.attach(&launch.info, &task, &launch.secrets, login) {
-            Ok(info) => (info, refusal(&task)),
+            Ok(info) => (info, refusal(&task, &Instructions::of_task(&launch.info))),
             Err(reason) => (launch.info, Some(reason)),
         };
 
@@ -220,8 +221,8 @@ fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
 
 /// Reason why this agent cannot run a task, if any. A task must not start without a feature that its
 /// framework expects.
-fn refusal(task: &TaskInfo) -> Option<String> {
-    mesarch_containers::refusal(task).or_else(|| refusal_of_features(task))
+fn refusal(task: &TaskInfo, instructions: &Instructions) -> Option<String> {
+    mesarch_containers::refusal(task, instructions).or_else(|| refusal_of_features(task))
 }
 
 /// Reason why a task cannot run that does not depend on its container, if any.

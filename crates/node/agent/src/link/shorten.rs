@@ -12,6 +12,7 @@ use mesarch_mesos_api::{
     ApiMessage, ContentType,
     essentials::{container_essentials, executor_essentials},
 };
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo};
 use prost::Message;
 
@@ -40,7 +41,9 @@ pub(crate) fn inventory(mut inventory: Inventory) -> Inventory {
 
 fn remove_task_data(inventory: &mut Inventory) {
     for task in &mut inventory.tasks {
+        let instructions = Instructions::of_task(&task.info);
         shorten(&mut task.info, without_data);
+        task.info = instructions.attach(task.info.clone());
     }
 }
 
@@ -170,6 +173,18 @@ mod tests {
                 assert!(info == *expect, "{count}");
             }
         }
+    }
+
+    #[test]
+    fn instructions_stay_when_the_data_is_removed() {
+        let info = TaskInfo { data: Some(vec![0; INVENTORY_BYTES_MAX].into()), ..TaskInfo::default() };
+        let instructions = Instructions { stack: "shop".into(), ..Instructions::default() };
+        let mut task = listed(0, &info);
+        task.info = instructions.attach(task.info);
+
+        let sent = inventory(Inventory { tasks: vec![task], ..Inventory::default() });
+        assert!(bytes(&sent) < SHORT_BYTES);
+        assert_eq!(Instructions::of_task(&sent.tasks[0].info), instructions);
     }
 
     #[test]

@@ -7,8 +7,8 @@ use mesarch_containers::{
     data::{AgentVolumes, volumes_of},
     pull_image, resolve_image,
 };
-use mesarch_mesos_api::registry::set_login;
 use mesarch_proto::{
+    instructions::Instructions,
     link::{FromAgent, VolumeReply, VolumeRequest, from_agent, volume_request::Action},
     mesos::v1::TaskInfo,
 };
@@ -126,13 +126,12 @@ async fn answer(
     if let Some(pull) = request.pull {
         let settings = snapshot.settings.clone();
         drop(snapshot);
-        let mut task = TaskInfo::decode(pull.info).map_err(io::Error::other)?;
-        set_login(&mut task, pull.registry_login);
+        let task = TaskInfo::decode(pull.info).map_err(io::Error::other)?;
         if action == Action::Resolve {
-            let digests = resolve_image(settings, task).await?;
+            let digests = resolve_image(settings, task, pull.registry_login).await?;
             return Ok(VolumeReply { digests, ..VolumeReply::default() });
         }
-        return pull_image(settings, task).await.map(|()| VolumeReply::default());
+        return pull_image(settings, task, pull.registry_login).await.map(|()| VolumeReply::default());
     }
 
     check_fence(action, fence, snapshot.core.durable().fence)?;
@@ -186,9 +185,7 @@ fn check_fence(action: Action, fence: Option<FencingToken>, highest: Option<Fenc
 fn volumes_in_use(snapshot: &AgentSnapshot) -> BTreeSet<VolumeId> {
     let mut in_use = BTreeSet::new();
     for (_, task) in snapshot.history.live().filter(|(_, task)| !task.state.is_terminal()) {
-        // The agent has decoded the description when it arrived, so this does not fail.
-        let info = TaskInfo::decode(task.info.clone()).unwrap_or_default();
-        in_use.extend(volumes_of(&info));
+        in_use.extend(volumes_of(&Instructions::of_task(&task.info)));
     }
     in_use
 }

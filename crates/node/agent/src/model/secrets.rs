@@ -5,11 +5,9 @@
 //! wherever the `TaskInfo` is decoded and written again.
 
 use bytes::Bytes;
-use mesarch_mesos_api::{
-    registry::set_login,
-    secrets::{secret_variables_mut, secrets, secrets_mut},
-};
+use mesarch_mesos_api::secrets::{secret_variables_mut, secrets, secrets_mut};
 use mesarch_proto::{
+    instructions::{Instructions, TeamLogin},
     link::{SecretValue, secret_value::Value},
     mesos::v1::{Secret, TaskInfo, environment::variable, secret},
     wire,
@@ -45,7 +43,7 @@ impl TaskSecrets {
         info: &Bytes,
         task: &TaskInfo,
         given: &[SecretValue],
-        registry_login: Option<&str>,
+        registry_login: Option<&TeamLogin>,
     ) -> Result<Bytes, String> {
         let seal = |(index, _)| match given.get(index).and_then(|given: &SecretValue| given.value.as_ref()) {
             Some(Value::Text(text)) => Ok(self.0.seal(PURPOSE, text)),
@@ -53,7 +51,7 @@ impl TaskSecrets {
             None => Err("the leader's version does not support files or variables of type SECRET".to_owned()),
         };
         let values: Vec<_> = secrets(task).enumerate().map(seal).collect::<Result<_, _>>()?;
-        let registry_login = registry_login.map(|login| self.0.seal(PURPOSE, login.as_bytes()));
+        let registry_login = registry_login.map(|login| self.0.seal(PURPOSE, &login.encode_to_vec()));
         Ok(if values.is_empty() && registry_login.is_none() {
             info.clone()
         } else {
@@ -62,12 +60,14 @@ impl TaskSecrets {
     }
 
     /// Decodes a stored task. Its variables of type SECRET become plain variables, and its files get plain
-    /// values. It also gets the login for its image.
+    /// values. A built-in executor also gets the instructions, with the login for the image.
     pub(crate) fn reveal(&self, info: &Bytes) -> Result<TaskInfo, prost::DecodeError> {
         let mut task = TaskInfo::decode(info.clone())?;
         let SealedValues { values, registry_login } = SealedValues::decode(info.clone())?;
         let login = registry_login.and_then(|sealed| self.0.open(PURPOSE, &sealed));
-        set_login(&mut task, login.and_then(|login| String::from_utf8(login).ok()));
+        let registry_login = login.and_then(|login| TeamLogin::decode(login.as_slice()).ok());
+        Instructions { registry_login, ..Instructions::of_task(info) }.hand_over(&mut task);
+
         for (secret, sealed) in secrets_mut(&mut task).zip(values) {
             let value =
                 Some(secret::Value { data: self.0.open(PURPOSE, &sealed).unwrap_or_default().into() });
@@ -90,7 +90,6 @@ pub(crate) fn without_values(info: Bytes) -> Bytes {
 #[cfg(test)]
 mod tests {
     use mesarch_client::builders::TaskBuilder;
-    use mesarch_mesos_api::registry::TeamLogin;
 
     use super::*;
 
@@ -112,19 +111,26 @@ mod tests {
     }
 
     #[test]
-    fn only_the_leader_gives_a_task_a_login() {
+    fn only_the_leader_gives_a_task_instructions_and_a_login() {
         let login =
             TeamLogin { owner: "shop".into(), registry: "reg.io".into(), credentials: "ci:hunter2".into() };
         let mut task = TaskBuilder::command("t", "true").on(&Default::default());
         let secrets = TaskSecrets::new([1; 16]);
-        let info = Bytes::from(task.encode_to_vec());
-        let stored = secrets.attach(&info, &task, &[], Some(&login.encode())).unwrap();
+        let sent = Instructions { stack: "shop".into(), ..Instructions::default() };
+        let info = sent.attach(task.encode_to_vec().into());
+        let stored = secrets.attach(&info, &task, &[], Some(&login)).unwrap();
         assert!(!stored.windows(7).any(|bytes| bytes == b"hunter2"));
-        assert_eq!(TeamLogin::of(&secrets.reveal(&stored).unwrap()).as_ref(), Some(&login));
+        let expected = Instructions { registry_login: Some(login), ..sent };
+        assert_eq!(Instructions::received(&secrets.reveal(&stored).unwrap()), expected);
         assert_eq!(without_values(stored), info);
 
-        set_login(&mut task, Some(login.encode()));
-        let forged = Bytes::from(task.encode_to_vec());
-        assert_eq!(TeamLogin::of(&secrets.reveal(&forged).unwrap()), None);
+        // A framework can write `data`. Only its own executor gets that.
+        task.data = Some(expected.encode_to_vec().into());
+        for executor in [None, Some(Default::default())] {
+            task.executor = executor;
+            let revealed = secrets.reveal(&task.encode_to_vec().into()).unwrap();
+            assert_eq!(Instructions::received(&revealed), Instructions::default());
+            assert_eq!(revealed.data.is_some(), task.executor.is_some());
+        }
     }
 }

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, pin::Pin, time::Duration};
 
 use bytes::Bytes;
 use mesarch_proto::{
+    instructions::Instructions,
     link::{
         Acknowledged, Attached, CheckInReply, CheckInRequest, FromAgent, KillTask, LaunchId, LeaderChange,
         ResourceVersion, Resources, RunTask, RunTaskGroup, SecretValue, TaskKey, ToAgent, Update,
@@ -188,15 +189,21 @@ impl Master {
     }
 
     pub(crate) async fn run(&self, task: &TaskInfo, launch: u64) {
-        self.run_with_secrets(task, launch, &[]).await;
+        self.run_with(task, &Instructions::default(), launch, &[]).await;
     }
 
-    pub(crate) async fn run_with_secrets(&self, task: &TaskInfo, launch: u64, values: &[&'static [u8]]) {
+    pub(crate) async fn run_with(
+        &self,
+        task: &TaskInfo,
+        instructions: &Instructions,
+        launch: u64,
+        values: &[&'static [u8]],
+    ) {
         let secrets = values
             .iter()
             .map(|&value| SecretValue { value: Some(secret_value::Value::Text(value.into())) })
             .collect();
-        let info = task.encode_to_vec().into();
+        let info = instructions.attach(task.encode_to_vec().into());
         let framework_info = Some(framework().encode_to_vec().into());
         let key = Some(key(&task.task_id.value, launch));
         self.send(to_agent::Kind::RunTask(RunTask {

@@ -2,8 +2,8 @@
 
 use std::{fs, os::unix::fs::MetadataExt};
 
+use mesarch_proto::instructions::{Instructions, TaskKind};
 use mesarch_proto::mesos::v1::{TaskInfo, TaskState::*};
-use mesarch_types::START_INTERVAL_LABEL;
 use serde_json::json;
 
 use crate::{
@@ -19,7 +19,6 @@ fn task() -> TaskInfo {
     let secret = json!({ "type": "VALUE", "value": { "data": "c2VhbGVk" } });
     let files = ["secrets/db", "empty"].map(|path| json!({ "mode": "RO", "container_path": path, "source": { "type": "SECRET", "secret": secret } }));
     let task = json!({ "name": "t", "task_id": { "value": "t" }, "agent_id": { "value": AGENT },
-        "labels": { "labels": [{ "key": START_INTERVAL_LABEL, "value": "10" }] },
         "limits": { "cpus": { "value": "Infinity" }, "mem": { "value": "Infinity" } },
         "container": { "type": "MESOS", "volumes": files },
         "command": { "value": "exec sleep 1000", "user": "nobody",
@@ -36,7 +35,12 @@ async fn files_and_checks_survive_the_agent_and_end_with_the_task() {
         let mut master = Master::leading(1).await;
         let agent = Process::start(dir.path(), &[&master]).await;
         master.attach().await;
-        master.run_with_secrets(&task(), 1, &VALUES).await;
+        let instructions = Instructions {
+            kind: TaskKind::Service.into(),
+            start_interval_ms: Some(10),
+            ..Instructions::default()
+        };
+        master.run_with(&task(), &instructions, 1, &VALUES).await;
         let status = master.goes_through(&[TaskStarting, TaskRunning, TaskRunning]).await;
         assert_eq!(status.healthy, Some(true), "{status:?}");
         let path = format!("frameworks/{}/{SANDBOX}", crate::master::FRAMEWORK);

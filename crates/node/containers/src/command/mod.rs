@@ -3,6 +3,7 @@
 use std::{fs, io, path::Path, sync::Arc};
 
 use async_trait::async_trait;
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo};
 
 use crate::{
@@ -37,7 +38,13 @@ impl Runtime for CommandRuntime {
         Properties { noun: "Command", has_image: false, uses_shutdown_grace: false, gpu_variables }
     }
 
-    fn refusal(&self, _: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String> {
+    fn refusal(
+        &self,
+        _: &TaskInfo,
+        _: &Instructions,
+        info: &ContainerInfo,
+        used: ContainerUse,
+    ) -> Option<String> {
         if info.hostname.is_some() {
             return Some("not implemented: hostnames of containers without an image".to_owned());
         }

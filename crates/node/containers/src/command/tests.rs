@@ -26,6 +26,7 @@ async fn check(command: CommandInfo) -> Result<i32, ExecError> {
         run: RunContainers { settings, id: "run".into(), group: None },
         kind: ContainerKind::Task,
         task: TaskInfo::default(),
+        instructions: Default::default(),
         sandbox: sandbox.path().into(),
         persistent_volumes: Vec::new(),
         default_user: command.user.clone(),

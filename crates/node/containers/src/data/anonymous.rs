@@ -6,15 +6,14 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use mesarch_types::data::{
-    ANONYMOUS_VOLUME_LABEL, LOCAL_LABEL, MountRefusal, UNBOUND_LABEL, VolumeId, VolumeKind,
-};
+use mesarch_types::data::{MountRefusal, VolumeId, VolumeKind};
 
 use super::{
-    hash, labels,
+    hash,
     mark::{Mark, Marks},
     refuse,
     source::Source,
+    volumes_of,
 };
 use crate::Container;
 
@@ -74,17 +73,18 @@ pub(crate) fn paths(container: &Container, of_image: &[String], mounted: &[Strin
 
 /// The paths of the anonymous volumes that the task itself declares.
 pub(crate) fn declared(container: &Container) -> Vec<String> {
-    labels(container, ANONYMOUS_VOLUME_LABEL).into_iter().map(normalize).collect()
+    container.instructions.anonymous_volumes.iter().map(|path| normalize(path)).collect()
 }
 
 /// The id of the slot that keeps the anonymous volumes; `None` if they end with the task.
 pub(crate) fn slot(container: &Container) -> Option<VolumeId> {
-    labels(container, LOCAL_LABEL).into_iter().map(VolumeId::from).find(|id| id.kind() == VolumeKind::Slot)
+    volumes_of(&container.instructions).find(|id| id.kind() == VolumeKind::Slot)
 }
 
 /// The id of the task's slot, if the task may start without the content of its anonymous volumes.
 pub(super) fn unbound_slot(container: &Container) -> Option<VolumeId> {
-    labels(container, UNBOUND_LABEL).first().copied().map(VolumeId::from)
+    let unbound = container.instructions.volumes.iter().find(|volume| volume.is_unbound)?;
+    Some(VolumeId::from(unbound.id.as_str()))
 }
 
 /// The name of the volume that a slot keeps for a container path, such as `shop_db_var_lib_data-1f0c…`.

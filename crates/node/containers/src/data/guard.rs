@@ -11,43 +11,29 @@ use std::{
 };
 
 use mesarch_mesos_api::{convert::driver_option, privileges::TIME_ZONE_FILES};
+use mesarch_proto::instructions::{Instructions, data_volume::Scope};
 use mesarch_proto::mesos::v1::{
-    TaskInfo, Volume,
+    Volume,
     volume::{Mode, source::DockerVolume},
 };
-use mesarch_types::{
-    SLOT_VARIABLE,
-    data::{
-        COVERED_LABEL, DataUse, EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, STACK_LABEL,
-        USED_LABEL, VolumeId, VolumeKind, bound_directory,
-    },
-    file_targets::MOUNT_LABEL_PREFIX,
-};
+use mesarch_types::data::{DataUse, MountRefusal, VolumeId, VolumeKind, bound_directory};
 
 use self::nested::NestedVolumes;
 use super::{
-    anonymous, blocking_at, directory, host_path, labels, last_use,
+    anonymous, blocking_at, directory, host_path, last_use,
     mark::{HeldPath, Loss, Mark, MarkedSource},
     named_volume, needs_docker, refuse,
     source::{AgentVolumes, Content, Source, Store},
     volumes_of,
     watch::DataWatch,
 };
-use crate::{Container, Settings, container::has_variable, secret_files::path_label, users};
+use crate::{Container, Settings, users};
 
 /// Maximum number of anonymous volumes that a slot keeps. A task with more does not start.
 const ANONYMOUS_VOLUMES_MAX: usize = 64;
 /// Maximum length of an id or a path in a refusal, in bytes. The masters shorten longer messages, whose end
 /// names the way out.
 const SHOWN_BYTES_MAX: usize = 80;
-
-/// The label that names a volume.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Scope {
-    Local,
-    External,
-    Shared,
-}
 
 /// A source that a task mounts, and that has data of a stack.
 #[derive(Clone, Debug)]
@@ -75,7 +61,7 @@ pub(crate) async fn prepare(
 ) -> io::Result<DataWatch> {
     let volumes = AgentVolumes::new(container.run.settings.clone());
     let mounts = data_mounts(container, store, anonymous)?;
-    let stack = labels(container, STACK_LABEL).first().copied().unwrap_or("STACK").to_owned();
+    let stack = container.instructions.stack.clone();
     check_shared_roots(container).await?;
     check_read_only_paths(container, store).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
@@ -119,7 +105,7 @@ pub(crate) async fn prepare(
             watch.add(mount.id.clone(), mount.source.clone(), content);
         }
     }
-    let ids: Vec<_> = volumes_of(&container.task).collect();
+    let ids: Vec<_> = volumes_of(&container.instructions).collect();
     for id in ids {
         if unbound_slot.as_ref() != Some(&id) {
             let uses = data_uses(container, &stack, &id, &mounts, anonymous);
@@ -136,7 +122,8 @@ fn task_volumes(container: &Container) -> &[Volume] {
     container.task.container.as_ref().map(|info| info.volumes.as_slice()).unwrap_or_default()
 }
 
-/// The sources of the volumes in the labels of a task.
+/// The sources of the volumes in the instructions of a task. Local data comes first, because its refusal
+/// keeps the instance on this agent.
 fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io::Result<Vec<DataMount>> {
     let named = |name: String| {
         let mut all = task_volumes(container).iter().filter_map(named_volume);
@@ -144,34 +131,37 @@ fn data_mounts(container: &Container, store: Store, anonymous: &[String]) -> io:
         (Source::Named(store, name.clone()), declared.unwrap_or(DockerVolume { name, ..Default::default() }))
     };
     let mut mounts = Vec::new();
-    let keys =
-        [(LOCAL_LABEL, Scope::Local), (EXTERNAL_LABEL, Scope::External), (SHARED_LABEL, Scope::Shared)];
-    for (key, scope) in keys {
-        for id in labels(container, key).into_iter().map(VolumeId::from) {
-            let sources = match id.kind() {
-                VolumeKind::Named(name) => vec![named(name.to_owned())],
-                VolumeKind::Path(path) => {
-                    let mut sources = vec![(Source::HostPath(path.into()), DockerVolume::default())];
-                    let all = task_volumes(container).iter().filter_map(named_volume);
-                    sources.extend(
-                        all.filter(|volume| binds(volume, path)).map(|volume| named(volume.name.clone())),
-                    );
-                    sources
-                }
-                VolumeKind::Slot if anonymous.len() > ANONYMOUS_VOLUMES_MAX => {
-                    let count = anonymous.len();
-                    return Err(io::Error::other(format!(
-                        "the task has {count} anonymous volumes; the limit is {ANONYMOUS_VOLUMES_MAX}"
-                    )));
-                }
-                VolumeKind::Slot => anonymous.iter().map(|path| named(anonymous::name(&id, path))).collect(),
-            };
-            let was_used = labels(container, USED_LABEL).contains(&id.as_str());
-            for (source, declared) in sources {
-                mounts.push(DataMount { id: id.clone(), scope, source, declared, was_used });
+    for volume in &container.instructions.volumes {
+        let id = VolumeId::from(volume.id.as_str());
+        let sources = match id.kind() {
+            VolumeKind::Named(name) => vec![named(name.to_owned())],
+            VolumeKind::Path(path) => {
+                let mut sources = vec![(Source::HostPath(path.into()), DockerVolume::default())];
+                let all = task_volumes(container).iter().filter_map(named_volume);
+                sources.extend(
+                    all.filter(|volume| binds(volume, path)).map(|volume| named(volume.name.clone())),
+                );
+                sources
             }
+            VolumeKind::Slot if anonymous.len() > ANONYMOUS_VOLUMES_MAX => {
+                let count = anonymous.len();
+                return Err(io::Error::other(format!(
+                    "the task has {count} anonymous volumes; the limit is {ANONYMOUS_VOLUMES_MAX}"
+                )));
+            }
+            VolumeKind::Slot => anonymous.iter().map(|path| named(anonymous::name(&id, path))).collect(),
+        };
+        for (source, declared) in sources {
+            mounts.push(DataMount {
+                id: id.clone(),
+                scope: volume.scope(),
+                source,
+                declared,
+                was_used: volume.was_used,
+            });
         }
     }
+    mounts.sort_by_key(|mount| mount.scope != Scope::Local);
     Ok(mounts)
 }
 
@@ -187,9 +177,9 @@ fn mounted_host_path(volume: &Volume) -> Option<&String> {
 
 /// The host path of a volume, if it must exist before the start: an instance only reads it. The tasks of
 /// frameworks get an empty directory from Docker, as in Mesos.
-pub(crate) fn required_path<'a>(task: &TaskInfo, volume: &'a Volume) -> Option<&'a str> {
+pub(crate) fn required_path<'a>(instructions: &Instructions, volume: &'a Volume) -> Option<&'a str> {
     let path = mounted_host_path(volume)?.as_str();
-    if !has_variable(task, SLOT_VARIABLE) || volume.mode() != Mode::Ro {
+    if !instructions.is_instance() || volume.mode() != Mode::Ro {
         return None;
     }
     // The runtimes deal with paths in the sandbox, and with missing time zone files.
@@ -198,7 +188,7 @@ pub(crate) fn required_path<'a>(task: &TaskInfo, volume: &'a Volume) -> Option<&
     }
 
     // The stack's own data is created at its first use, even if a reader starts before the writer.
-    let has_data = volumes_of(task)
+    let has_data = volumes_of(instructions)
         .any(|id| matches!(id.kind(), VolumeKind::Path(data) if Path::new(data).starts_with(path)));
     if has_data { None } else { Some(path) }
 }
@@ -216,10 +206,10 @@ pub(crate) fn missing_path(path: &str) -> io::Error {
 /// Fails if a [`required_path`] is missing.
 async fn check_read_only_paths(container: &Container, store: Store) -> io::Result<()> {
     for volume in task_volumes(container) {
-        let Some(path) = required_path(&container.task, volume) else { continue };
+        let Some(path) = required_path(&container.instructions, volume) else { continue };
         // The engine may see other files than the agent, so it checks the path itself. Options need the form
         // of a mount for which it does not.
-        let has_options = path_label(&container.task, MOUNT_LABEL_PREFIX, &volume.container_path).is_some();
+        let has_options = container.instructions.mount_options.contains_key(&volume.container_path);
         if store == Store::Docker && !has_options {
             continue;
         }
@@ -258,7 +248,7 @@ struct Layout {
     users: Vec<String>,
     /// See [`Mark::volume_paths`].
     volume_paths: Vec<String>,
-    /// See [`COVERED_LABEL`].
+    /// See [`Instructions::covered_paths`].
     covered: Vec<String>,
     held: BTreeMap<VolumeId, Vec<(String, Source)>>,
 }
@@ -275,7 +265,7 @@ impl Layout {
             let pairs = paths.into_iter().map(|path| (path, mount.source.clone()));
             held.entry(mount.id.clone()).or_default().extend(pairs);
         }
-        let covered = labels(container, COVERED_LABEL).into_iter().map(str::to_owned).collect();
+        let covered = container.instructions.covered_paths.clone();
         Self { users: user_names(container), volume_paths, covered, held }
     }
 

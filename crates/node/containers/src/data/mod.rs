@@ -73,8 +73,9 @@ use std::{
 };
 
 use blake2::{Blake2s256, Digest};
-use mesarch_proto::mesos::v1::{TaskInfo, Volume, volume::source::DockerVolume};
-use mesarch_types::data::{EXTERNAL_LABEL, LOCAL_LABEL, MountRefusal, SHARED_LABEL, VolumeId};
+use mesarch_proto::instructions::Instructions;
+use mesarch_proto::mesos::v1::{Volume, volume::source::DockerVolume};
+use mesarch_types::data::{MountRefusal, VolumeId};
 use tokio::{sync::Mutex, task::spawn_blocking};
 
 pub(crate) use self::{
@@ -82,7 +83,6 @@ pub(crate) use self::{
     source::Store,
 };
 pub use self::{last_use::last_uses, source::AgentVolumes};
-use crate::{Container, ContainerKind};
 
 /// File in the work directory that exists if a Docker Engine has ever answered the agent. The remedy in
 /// `mesarch status` names it.
@@ -113,12 +113,9 @@ pub fn mount_refusal(error: &io::Error) -> Option<MountRefusal> {
     Some(error.get_ref()?.downcast_ref::<MountError>()?.refusal)
 }
 
-/// The volumes that the labels of a task name.
-pub fn volumes_of(task: &TaskInfo) -> impl Iterator<Item = VolumeId> {
-    let labels = task.labels.iter().flat_map(|all| &all.labels);
-    labels
-        .filter(|label| [LOCAL_LABEL, EXTERNAL_LABEL, SHARED_LABEL].contains(&label.key.as_str()))
-        .map(|label| label.value().into())
+/// The volumes that the instructions of a task name.
+pub fn volumes_of(instructions: &Instructions) -> impl Iterator<Item = VolumeId> {
+    instructions.volumes.iter().map(|volume| VolumeId::from(volume.id.as_str()))
 }
 
 /// The named volume that a mount refers to, if any.
@@ -130,13 +127,6 @@ pub(crate) fn named_volume(volume: &Volume) -> Option<&DockerVolume> {
 pub(crate) fn needs_docker(volume: &DockerVolume) -> bool {
     let has_options = volume.driver_options.as_ref().is_some_and(|options| !options.parameter.is_empty());
     has_options || !matches!(volume.driver(), "" | "local")
-}
-
-/// The values of a container's labels with this key. Only the task of a command executor can be an instance
-/// of a stack.
-fn labels<'a>(container: &'a Container, key: &str) -> Vec<&'a str> {
-    let labels = container.task.labels.iter().filter(|_| container.kind == ContainerKind::Task);
-    labels.flat_map(|all| &all.labels).filter(|label| label.key == key).map(|label| label.value()).collect()
 }
 
 /// A hash for names. It is cryptographic, because a team must not be able to reach the volume of another

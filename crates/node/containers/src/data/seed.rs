@@ -15,7 +15,7 @@ use std::{
 };
 
 use mesarch_mesos_api::secrets::files;
-use mesarch_types::archive::{self, ARCHIVE_LABEL_PREFIX, Entry, Kind, UNPACKED_BYTES_MAX};
+use mesarch_types::archive::{self, Entry, Kind, UNPACKED_BYTES_MAX};
 
 use super::{
     blocking_at, named_volume, needs_docker,
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     Container,
     files::delete_tree,
-    secret_files::{FileAccess, path_label, write_entries},
+    secret_files::{FileAccess, write_entries},
     users,
 };
 
@@ -71,8 +71,8 @@ pub(crate) async fn fill(container: &Container, owner: SeedOwner) -> io::Result<
     let volumes = AgentVolumes::new(container.run.settings.clone());
     let mut free_bytes = UNPACKED_BYTES_MAX;
     for (path, secret) in files(&container.task).collect::<Vec<_>>() {
-        let label = path_label(&container.task, ARCHIVE_LABEL_PREFIX, path);
-        let Some(target) = label.filter(|target| !target.is_empty()) else { continue };
+        let options = container.instructions.file_options.get(path);
+        let Some(target) = options.and_then(|options| options.seed_of.as_deref()) else { continue };
         let failed =
             |reason: String| io::Error::other(format!("cannot fill the volume at {target:?}: {reason}"));
         let mount = container

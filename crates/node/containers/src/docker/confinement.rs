@@ -22,8 +22,9 @@ use std::{fs, io, path::Path, sync::Arc};
 
 use bollard::models::{ContainerCreateBody, SystemInfo};
 use mesarch_mesos_api::privileges::{TEAM_CAPABILITIES, capability_name, is_confined, needs_user_namespace};
-use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo};
-use mesarch_types::user_namespace::{USER_NAMESPACE_LABEL, UserNamespace};
+use mesarch_proto::instructions::Instructions;
+use mesarch_proto::mesos::v1::CommandInfo;
+use mesarch_types::user_namespace::UserNamespace;
 
 use super::{describe, probe::remaps_users, reach};
 use crate::{
@@ -63,7 +64,7 @@ impl Confinement {
     pub(super) async fn prepare(container: &Arc<Container>) -> io::Result<Self> {
         let ids = container.blocking(|container| team_ids(container, None)).await?;
         // Only root can give the sandbox and the files to remapped users.
-        let requested = if users::can_switch() { requested_namespace(&container.task) } else { None };
+        let requested = if users::can_switch() { requested_namespace(&container.instructions) } else { None };
         if ids.is_none() && requested.is_none() {
             return Ok(Self::None);
         }
@@ -123,8 +124,8 @@ impl Confinement {
     }
 
     /// Returns `None` for the task of a framework, and on an engine that does not remap users.
-    pub(super) fn namespace_of_instance(self, task: &TaskInfo) -> Option<UserNamespace> {
-        requested_namespace(task)?;
+    pub(super) fn namespace_of_instance(self, instructions: &Instructions) -> Option<UserNamespace> {
+        requested_namespace(instructions)?;
         match self {
             Self::None | Self::TeamUser { .. } => None,
             Self::HostUsers => Some(UserNamespace::Host),
@@ -214,10 +215,11 @@ fn team_ids(container: &Container, command: Option<&CommandInfo>) -> io::Result<
     Ok(Some((uid, FIRST_GROUP + uid % GROUPS)))
 }
 
-/// The masters add their label after those of the definition.
-fn requested_namespace(task: &TaskInfo) -> Option<UserNamespace> {
-    let label = task.labels.as_ref()?.labels.iter().rfind(|label| label.key == USER_NAMESPACE_LABEL)?;
-    UserNamespace::from_name(label.value())
+fn requested_namespace(instructions: &Instructions) -> Option<UserNamespace> {
+    if !instructions.is_instance() {
+        return None;
+    }
+    Some(if instructions.has_host_users { UserNamespace::Host } else { UserNamespace::Remapped })
 }
 
 fn unknown_ids() -> io::Error {

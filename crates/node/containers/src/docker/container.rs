@@ -101,7 +101,7 @@ impl DockerContainer {
     }
 
     /// Copies the output of a started container, and passes on signals, until the container has ended.
-    /// `status_within` is the result of [`super::end::TaskKind::status_within`].
+    /// `status_within` is the result of [`super::end::status_within`].
     pub(super) async fn finish(
         &self,
         inspected: &ContainerInspectResponse,

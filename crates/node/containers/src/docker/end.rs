@@ -13,12 +13,11 @@ use bollard::{
 };
 use futures::StreamExt;
 use mesarch_mesos_api::command_exit::CommandExit;
-use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{SLOT_VARIABLE, TASK_INDEX_VARIABLE};
+use mesarch_proto::instructions::TaskKind;
 use tokio::time::timeout;
 
 use super::{DockerContainer, is_running};
-use crate::{Ending, container::has_variable};
+use crate::Ending;
 
 /// Maximum time for the daemon to report the exit status after the end of the first process. An instance of a
 /// service counts as ready meanwhile.
@@ -38,32 +37,9 @@ const ENGINE_ABSENT: &str = "while the Docker Engine of its agent was not runnin
 const RESTARTED: &str = "because it was restarted in the Docker Engine";
 const SIGNALLED: &str = "because it was stopped through the Docker Engine";
 
-/// The kind of a task, which decides how the exit status of its container is used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TaskKind {
-    /// An instance of a stack's service. The status 0 may keep it from starting again.
-    Service,
-    /// An instance of a stack's job.
-    Job,
-    /// A task of a framework, which gets the status as in Mesos.
-    Other,
-}
-
-impl TaskKind {
-    pub(super) fn of(task: &TaskInfo) -> Self {
-        if !has_variable(task, SLOT_VARIABLE) {
-            Self::Other
-        } else if has_variable(task, TASK_INDEX_VARIABLE) {
-            Self::Job
-        } else {
-            Self::Service
-        }
-    }
-
-    /// Returns the maximum time for the daemon to report the exit status after the end of the first process.
-    pub(super) fn status_within(self) -> Duration {
-        if self == Self::Service { SERVICE_STATUS_WITHIN } else { RESULT_WITHIN }
-    }
+/// Returns the maximum time for the daemon to report the exit status after the end of the first process.
+pub(super) fn status_within(kind: TaskKind) -> Duration {
+    if kind == TaskKind::Service { SERVICE_STATUS_WITHIN } else { RESULT_WITHIN }
 }
 
 /// The end of a container.
@@ -145,7 +121,7 @@ impl DockerContainer {
     /// 0 although it has not completed any work.
     pub(super) async fn without_false_success(&self, end: ContainerEnd, kind: TaskKind) -> ContainerEnd {
         let ContainerEnd::Reported(ending) = end else { return end };
-        if kind == TaskKind::Other || ending.exit != Some(CommandExit::Exited(0)) {
+        if kind == TaskKind::Framework || ending.exit != Some(CommandExit::Exited(0)) {
             return end;
         }
 

@@ -34,6 +34,7 @@ use std::{
 
 use async_trait::async_trait;
 use bollard::{Docker, errors::Error, models::ContainerInspectResponse};
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, container_info};
 use rustix::process::Signal;
 use tokio::time::timeout;
@@ -41,7 +42,7 @@ use tokio::time::timeout;
 use self::{
     confinement::Confinement,
     container::{DockerContainer, RemovalResult, first_process, may_signal},
-    end::{ContainerEnd, TaskKind},
+    end::{ContainerEnd, status_within},
     images::DockerImages,
 };
 
@@ -101,10 +102,16 @@ impl Runtime for DockerRuntime {
         Properties { noun: "Container", has_image: true, uses_shutdown_grace: true, gpu_variables }
     }
 
-    fn refusal(&self, task: &TaskInfo, _: &ContainerInfo, used: ContainerUse) -> Option<String> {
+    fn refusal(
+        &self,
+        task: &TaskInfo,
+        instructions: &Instructions,
+        _: &ContainerInfo,
+        used: ContainerUse,
+    ) -> Option<String> {
         match used {
             ContainerUse::Task { in_group: false } => {
-                request::create(task, &ContainerOptions::default()).err()
+                request::create(task, instructions, &ContainerOptions::default()).err()
             }
             _ => Some("not implemented: custom executors and task groups in Docker containers".to_owned()),
         }
@@ -318,7 +325,8 @@ async fn start(
 ) -> io::Result<Started> {
     let settings = &description.run.settings;
     let task = &description.task;
-    let mut request = request::create(task, &options).map_err(io::Error::other)?;
+    let instructions = &description.instructions;
+    let mut request = request::create(task, instructions, &options).map_err(io::Error::other)?;
     let failed = |error: Error| io::Error::other(describe(&error));
 
     let docker_info = task.container.as_ref().and_then(|container| container.docker.as_ref());
@@ -328,7 +336,8 @@ async fn start(
     let images = &DockerImages::new(docker.clone(), settings);
     let provide =
         move |name: String, must_pull| async move { images.provide(description, &name, must_pull).await };
-    let provided = unless_killed(&mut signals, provide_or_last(task, &image, must_pull, provide)).await;
+    let provided =
+        unless_killed(&mut signals, provide_or_last(instructions, &image, must_pull, provide)).await;
     let ProvidedImage { image: (image_info, image_lock), name: image, pull_failure } =
         provided.map_err(|error| with_advice(error, description, &image))?;
     request.image = Some(image.clone());
@@ -352,7 +361,7 @@ async fn start(
     )
     .await?;
 
-    let user_namespace = options.confinement.namespace_of_instance(task);
+    let user_namespace = options.confinement.namespace_of_instance(instructions);
     let unrecorded = match user_namespace {
         Some(namespace) => {
             let mut leftovers = anonymous_volumes.clone();
@@ -367,7 +376,7 @@ async fn start(
     let owner = SeedOwner::of_docker(&user, options.confinement.root());
     unless_killed(&mut signals, seed::fill(description, owner)).await?;
 
-    let connected = network::apply(&docker, &mut request, &options.name, task, settings);
+    let connected = network::apply(&docker, &mut request, &options.name, task, instructions, settings);
     let private_network = unless_killed(&mut signals, connected).await?;
 
     let container = DockerContainer { docker, name: options.name.clone() };
@@ -415,9 +424,9 @@ async fn start(
         ..running_info(&inspected)
     };
 
-    let kind = TaskKind::of(task);
+    let kind = instructions.kind();
     let wait = Box::pin(async move {
-        let end = container.finish(&inspected, attached, outputs, &mut signals, kind.status_within()).await;
+        let end = container.finish(&inspected, attached, outputs, &mut signals, status_within(kind)).await;
         let end = container.without_false_success(end, kind).await;
 
         let is_left_to_agent = match end {

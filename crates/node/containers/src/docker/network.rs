@@ -26,6 +26,7 @@ use mesarch_mesos_api::{
     ports::{AgentAddresses, host_ports, is_isolated},
     team,
 };
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::TaskInfo;
 use tokio::time::{sleep, timeout};
 
@@ -103,13 +104,17 @@ pub(super) async fn apply(
     request: &mut ContainerCreateBody,
     container: &str,
     task: &TaskInfo,
+    instructions: &Instructions,
     settings: &Settings,
 ) -> io::Result<Option<String>> {
     let is_private = request.hostname.is_some();
     let host = request.host_config.get_or_insert_default();
-    bind_ports(host, task, &settings.addresses);
+    bind_ports(host, task, instructions, &settings.addresses);
 
-    if !settings.has_own_networks || !is_isolated(task) || host.network_mode.as_deref() != Some(BRIDGE) {
+    if !settings.has_own_networks
+        || !is_isolated(task, instructions)
+        || host.network_mode.as_deref() != Some(BRIDGE)
+    {
         return Ok(None);
     }
 
@@ -148,8 +153,13 @@ pub(super) async fn remove_private(docker: &Docker, name: Option<&str>) {
     }
 }
 
-fn bind_ports(host: &mut HostConfig, task: &TaskInfo, addresses: &AgentAddresses) {
-    let ports = host_ports(task);
+fn bind_ports(
+    host: &mut HostConfig,
+    task: &TaskInfo,
+    instructions: &Instructions,
+    addresses: &AgentAddresses,
+) {
+    let ports = host_ports(task, instructions);
     for (target, bindings) in host.port_bindings.iter_mut().flatten() {
         for binding in bindings.iter_mut().flatten() {
             let port = ports.iter().find(|port| {
@@ -282,11 +292,14 @@ mod tests {
             "container":{"type":"DOCKER","docker":{"image":"i","network":"BRIDGE",
                 "port_mappings":[{"host_port":31000,"container_port":80}]}}}"#;
         let bound = |task: &TaskInfo| {
-            let mut host =
-                super::super::request::create(task, &Default::default()).unwrap().host_config.unwrap();
+            let mut host = super::super::request::create(task, &Instructions::default(), &Default::default())
+                .unwrap()
+                .host_config
+                .unwrap();
             bind_ports(
                 &mut host,
                 task,
+                &Instructions::default(),
                 &AgentAddresses { cluster: [10, 0, 0, 1].into(), ..Default::default() },
             );
             host.port_bindings.unwrap().remove("80/tcp").flatten().unwrap().remove(0).host_ip

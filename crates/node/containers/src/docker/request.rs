@@ -11,20 +11,18 @@ use mesarch_mesos_api::{
     privileges::{TIME_ZONE_FILES, adds_capability},
     secrets::is_file,
 };
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{
     CommandInfo, ContainerInfo, TaskInfo, Volume, container_info::docker_info::Network, volume,
 };
-use mesarch_types::file_targets::{MOUNT_LABEL_PREFIX, MOUNT_OPTIONS};
-use mesarch_types::{COMPOSE_LABEL_PREFIX, PIDS_MAX, SLOT_VARIABLE};
+use mesarch_types::{COMPOSE_LABEL_PREFIX, PIDS_MAX};
 
 use super::{CONTAINER_NAME, ContainerOptions, parameters};
 use crate::{
     cgroup::{Cgroup, Limits},
-    container::has_variable,
     data::required_path,
     environment::NVIDIA_DEVICES,
     gpu_count,
-    secret_files::path_label,
 };
 
 /// Path of the sandbox inside the container, as in Mesos.
@@ -40,19 +38,23 @@ const NANOS_PER_SECOND: u64 = 1_000_000_000;
 ///
 /// # Errors
 /// The text names the field that is wrong or not supported.
-pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<ContainerCreateBody, String> {
+pub(super) fn create(
+    task: &TaskInfo,
+    instructions: &Instructions,
+    options: &ContainerOptions,
+) -> Result<ContainerCreateBody, String> {
     let container = task.container.clone().unwrap_or_default();
     let docker = container.docker.clone().ok_or("container.docker is missing")?;
     let command = task.command.clone().unwrap_or_default();
     let limits = Limits::new(&[], std::slice::from_ref(task));
     let network = network(&container)?;
-    let (exposed, bindings) = ports(task, &container, &network)?;
+    let (exposed, bindings) = ports(task, instructions, &container, &network)?;
     if container.hostname.is_some() && network == "host" {
         return Err("container.hostname is not possible on the host network".to_owned());
     }
 
     let (mounts, binds) =
-        mounts_and_binds(task, &container.volumes, docker.volume_driver.is_some(), options)?;
+        mounts_and_binds(instructions, &container.volumes, docker.volume_driver.is_some(), options)?;
     let host = HostConfig {
         privileged: Some(docker.privileged()),
         cgroup_parent: options.group.as_ref().and_then(Cgroup::docker_path),
@@ -79,7 +81,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
         hostname: container.hostname.clone(),
         env: Some(environment(task, &command, &options.name)),
         exposed_ports: Some(exposed),
-        healthcheck: if has_variable(task, SLOT_VARIABLE) { Some(no_check) } else { None },
+        healthcheck: if instructions.is_instance() { Some(no_check) } else { None },
         stop_timeout: stop_seconds(task),
         entrypoint,
         cmd: if arguments.is_empty() { None } else { Some(arguments) },
@@ -95,7 +97,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
     }
 
     // Stacks share a bridge, and the forwarder knows a container by its address. Raw sockets can forge that.
-    if has_variable(task, SLOT_VARIABLE) && !adds_capability(task, "NET_RAW") {
+    if instructions.is_instance() && !adds_capability(task, "NET_RAW") {
         request
             .host_config
             .get_or_insert_default()
@@ -113,7 +115,7 @@ pub(super) fn create(task: &TaskInfo, options: &ContainerOptions) -> Result<Cont
 
 /// Returns everything to mount, in Docker's two forms: mounts, and binds (`SOURCE:TARGET:OPTIONS`).
 fn mounts_and_binds(
-    task: &TaskInfo,
+    instructions: &Instructions,
     volumes: &[Volume],
     has_driver: bool,
     options: &ContainerOptions,
@@ -139,8 +141,8 @@ fn mounts_and_binds(
         }
 
         let is_read_only = volume.mode() == volume::Mode::Ro;
-        let bind_options = mount_options(task, volume)?;
-        if bind_options.is_empty() && required_path(task, volume).is_some() {
+        let bind_options = mount_options(instructions, volume);
+        if bind_options.is_empty() && required_path(instructions, volume).is_some() {
             // In this form, Docker refuses a missing path.
             mounts.push(Mount { read_only: Some(true), ..mount(source, target) });
         } else if !source.contains(':') && !target.contains(':') {
@@ -184,16 +186,14 @@ pub(super) fn blank_compose_labels<'a>(
 }
 
 /// The options of a volume, each after a comma.
-fn mount_options(task: &TaskInfo, volume: &Volume) -> Result<String, String> {
-    let path = &volume.container_path;
-    let Some(options) = path_label(task, MOUNT_LABEL_PREFIX, path) else { return Ok(String::new()) };
-    if !options.split(',').all(|option| MOUNT_OPTIONS.contains(&option)) {
-        return Err(format!(
-            "the label {MOUNT_LABEL_PREFIX}{path} may list only {}",
-            MOUNT_OPTIONS.join(",")
-        ));
+fn mount_options(instructions: &Instructions, volume: &Volume) -> String {
+    // Every team may mount these files, and `Z` would change their SELinux label on the agent.
+    if TIME_ZONE_FILES.contains(&volume.host_path()) {
+        return String::new();
     }
-    Ok(format!(",{options}"))
+
+    let Some(mount) = instructions.mount_options.get(&volume.container_path) else { return String::new() };
+    mount.options().flat_map(|option| [",", option.name()]).collect()
 }
 
 fn mount(source: String, target: String) -> Mount {
@@ -246,12 +246,17 @@ fn network(container: &ContainerInfo) -> Result<String, String> {
 /// Published ports, and the host ports to which they are bound.
 type Ports = (Vec<String>, HashMap<String, Option<Vec<PortBinding>>>);
 
-fn ports(task: &TaskInfo, container: &ContainerInfo, network: &str) -> Result<Ports, String> {
+fn ports(
+    task: &TaskInfo,
+    instructions: &Instructions,
+    container: &ContainerInfo,
+    network: &str,
+) -> Result<Ports, String> {
     let mappings = container.docker.iter().flat_map(|docker| &docker.port_mappings);
     let offered = task.resources.iter().filter(|resource| resource.name == "ports");
     let offered: Vec<_> =
         offered.filter_map(|resource| resource.ranges.as_ref()).flat_map(|ranges| &ranges.range).collect();
-    let instance_ports = host_ports(task);
+    let instance_ports = host_ports(task, instructions);
 
     let (mut published, mut bindings) = Ports::default();
     for mapping in mappings {
@@ -343,6 +348,7 @@ fn environment(task: &TaskInfo, command: &CommandInfo, name: &str) -> Vec<String
 #[cfg(test)]
 mod tests {
     use mesarch_mesos_api::json;
+    use mesarch_proto::instructions::{MountOption, MountOptions, TaskKind};
 
     use super::*;
 
@@ -367,22 +373,37 @@ mod tests {
         let volumes = vec!["/volume".into()];
         let name = "mesos-c".into();
         let options = ContainerOptions { name, sandbox: sandbox.into(), volumes, ..Default::default() };
-        create(&json::decode(text.as_bytes()).unwrap(), &options)
+        create(&json::decode(text.as_bytes()).unwrap(), &Instructions::default(), &options)
+    }
+
+    fn of_service() -> Instructions {
+        Instructions { kind: TaskKind::Service.into(), ..Instructions::default() }
+    }
+
+    /// The request for a task that reads a host path at `/www`, and adds a capability.
+    fn host_config(instructions: &Instructions, path: &str, capability: &str) -> HostConfig {
+        let task = serde_json::json!({
+            "name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "S"},
+            "command": {"value": "a", "environment": {"variables": [{"name": "MESARCH_SLOT", "value": "1"}]}},
+            "container": {
+                "type": "DOCKER",
+                "docker": {"image": "img", "parameters": [{"key": "cap-add", "value": capability}]},
+                "volumes": [{"mode": "RO", "host_path": path, "container_path": "/www"}],
+            },
+        });
+        let task: TaskInfo = serde_json::from_value(task).unwrap();
+        create(&task, instructions, &ContainerOptions::default()).unwrap().host_config.unwrap()
     }
 
     #[test]
     fn an_instance_has_raw_sockets_only_on_request() {
-        let dropped = |variable: &str, added: &str| {
-            let docker = format!(r#","parameters":[{{"key":"cap-add","value":"{added}"}}]"#);
-            let variables = format!(r#"{{"variables":[{{"name":"{variable}","value":"1"}}]}}"#);
-            let task = format!(r#","command":{{"value":"true","environment":{variables}}}"#);
-            request(&docker, "", &task).unwrap().host_config.unwrap().cap_drop
-        };
+        let dropped = |added: &str| host_config(&of_service(), "/site", added).cap_drop;
+        assert_eq!(dropped("KILL").unwrap(), ["NET_RAW"]);
+        assert_eq!(dropped("cap_net_raw"), None);
+        assert_eq!(dropped("ALL"), None);
 
-        assert_eq!(dropped(SLOT_VARIABLE, "KILL").unwrap(), ["NET_RAW"]);
-        assert_eq!(dropped(SLOT_VARIABLE, "cap_net_raw"), None);
-        assert_eq!(dropped(SLOT_VARIABLE, "ALL"), None);
-        assert_eq!(dropped("OF_A_FRAMEWORK", "KILL"), None);
+        let of_framework = host_config(&Instructions::default(), "/site", "KILL");
+        assert_eq!(of_framework.cap_drop, None, "a variable makes no instance");
     }
 
     const COMMAND: &str = r#","command":{"shell":false}"#;
@@ -495,7 +516,12 @@ mod tests {
         });
         let task: TaskInfo = serde_json::from_value(task).unwrap();
         let missing_files = missing_time_zone_files(&task, |path| path == "/etc/localtime");
-        let request = create(&task, &ContainerOptions { missing_files, ..Default::default() }).unwrap();
+        let request = create(
+            &task,
+            &Instructions::default(),
+            &ContainerOptions { missing_files, ..Default::default() },
+        )
+        .unwrap();
         let binds = request.host_config.unwrap().binds.unwrap();
         assert_eq!(binds, ["/etc/localtime:/etc/localtime:ro", "/missing:/missing:ro"]);
         assert!(missing_time_zone_files(&TaskInfo::default(), |_| false).is_empty());
@@ -503,30 +529,20 @@ mod tests {
 
     #[test]
     fn docker_does_not_create_a_path_that_an_instance_only_reads() {
-        let volume = serde_json::json!({"mode": "RO", "host_path": "/site", "container_path": "/www"});
-        let task = serde_json::json!({
-            "name": "t", "task_id": {"value": "t"}, "agent_id": {"value": "S"},
-            "command": {"value": "a", "environment": {"variables": [{"name": SLOT_VARIABLE, "value": "1"}]}},
-            "container": {"type": "DOCKER", "docker": {"image": "img"}, "volumes": [volume]},
-        });
-        let task: TaskInfo = serde_json::from_value(task).unwrap();
-
-        let host = create(&task, &ContainerOptions::default()).unwrap().host_config.unwrap();
+        let host = host_config(&of_service(), "/site", "KILL");
         let expected = Mount { read_only: Some(true), ..mount("/site".into(), "/www".into()) };
         assert_eq!(host.mounts.unwrap().pop(), Some(expected));
     }
 
     #[test]
-    fn a_label_adds_only_known_options_to_a_mount() {
-        let bind = |options: &str| {
-            let volume = r#","volumes":[{"mode":"RO","host_path":"/","container_path":"/host"}]"#;
-            let label = format!(
-                r#"{COMMAND},"labels":{{"labels":[{{"key":"mesarch.mount:/host","value":"{options}"}}]}}"#
-            );
-            request("", volume, &label).map(|request| request.host_config.unwrap().binds.unwrap().remove(0))
-        };
-        assert_eq!(bind("z,rslave").unwrap(), "/:/host:ro,z,rslave");
-        assert!(bind("z,rw").is_err());
+    fn a_mount_gets_its_options_unless_it_is_the_time_zone() {
+        let options = vec![MountOption::SelinuxPrivate.into(), MountOption::Rslave.into()];
+        let mut instructions = of_service();
+        instructions.mount_options.insert("/www".to_owned(), MountOptions { options });
+
+        let binds = |path: &str| host_config(&instructions, path, "KILL").binds.unwrap();
+        assert_eq!(binds("/"), ["/:/www:ro,Z,rslave"]);
+        assert_eq!(binds("/etc/localtime"), ["/etc/localtime:/www:ro"]);
     }
 
     /// The ids of Chronos' tasks contain colons, and the path of a sandbox contains the id of the task.

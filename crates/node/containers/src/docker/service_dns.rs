@@ -6,8 +6,6 @@
 //!   container's only nameserver.
 //! - After the start, `register` sends the container's IP address to the forwarder, which needs it to
 //!   recognize the container and to connect to it. So containers without service DNS register too.
-//!
-//! The task's `SERVICE_LABEL` is `STACK/SERVICE`, followed by the word `names` if it uses service DNS.
 
 use std::{io, net::Ipv4Addr, path::PathBuf};
 
@@ -17,29 +15,13 @@ use mesarch_proto::{
     forwarder::{self, InstanceName},
     mesos::v1::Parameter,
 };
-use mesarch_types::SERVICE_LABEL;
 
 use crate::{Container, Started};
 
 /// The API of the daemon does not show its settings for DNS.
 const DAEMON_SETTINGS: &str = "/etc/docker/daemon.json";
 
-/// The value of the label [`SERVICE_LABEL`]: `STACK/SERVICE`, or `STACK/SERVICE names` with service DNS.
-struct ServiceLabel<'a> {
-    service: &'a str,
-    uses_service_dns: bool,
-}
-
-impl<'a> ServiceLabel<'a> {
-    fn parse(value: &'a str) -> Self {
-        match value.split_once(' ') {
-            Some((service, _)) => Self { service, uses_service_dns: true },
-            None => Self { service: value, uses_service_dns: false },
-        }
-    }
-}
-
-/// A container whose task is labelled as an instance of a service. The forwarder verifies the claim.
+/// The container of an instance with a network of its own.
 pub(super) struct ServiceContainer {
     work_dir: PathBuf,
     /// Records the container's first process. It exists only if that process runs on this machine; otherwise,
@@ -55,9 +37,10 @@ pub(super) struct ServiceContainer {
 
 impl ServiceContainer {
     pub(super) async fn of(container: &Container) -> Option<Self> {
-        let label =
-            container.task.labels.as_ref()?.labels.iter().rfind(|label| label.key == SERVICE_LABEL)?;
-        let ServiceLabel { service, uses_service_dns } = ServiceLabel::parse(label.value());
+        let instructions = &container.instructions;
+        if !instructions.has_own_network {
+            return None;
+        }
 
         let parameters = &container.task.container.as_ref()?.docker.as_ref()?.parameters;
         let nameservers = setting(parameters, "dns").await;
@@ -71,10 +54,10 @@ impl ServiceContainer {
             first_process_file: container.run.meta().join(super::FIRST_PROCESS),
             framework: container.executor_variables.get("MESOS_FRAMEWORK_ID")?.to_str()?.to_owned(),
             instance: InstanceName {
-                service: service.to_owned(),
+                service: format!("{}/{}", instructions.stack, instructions.service),
                 task: container.task.task_id.value.clone(),
             },
-            uses_service_dns,
+            uses_service_dns: instructions.uses_service_dns,
             nameservers,
             search_domains,
         })

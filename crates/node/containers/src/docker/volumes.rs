@@ -170,7 +170,7 @@ fn agent_of(container: &Container) -> String {
 
 /// Labels a container that has data of a stack, so that other agents of this engine recognize it.
 pub(super) fn add_agent_label(request: &mut ContainerCreateBody, container: &Container) {
-    if crate::data::volumes_of(&container.task).next().is_some() {
+    if crate::data::volumes_of(&container.instructions).next().is_some() {
         request.labels.get_or_insert_default().insert(AGENT_LABEL.to_owned(), agent_of(container));
     }
 }

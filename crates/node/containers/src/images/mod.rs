@@ -29,6 +29,7 @@ use std::{
 };
 
 use async_trait::async_trait;
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, Image, TaskInfo, image};
 use mesarch_types::data::is_volume_name;
 use rustix::process::{Signal, geteuid};
@@ -77,7 +78,13 @@ impl Runtime for ImageRuntime {
         Properties { noun: "Command", has_image: true, uses_shutdown_grace: false, gpu_variables: &[] }
     }
 
-    fn refusal(&self, task: &TaskInfo, info: &ContainerInfo, used: ContainerUse) -> Option<String> {
+    fn refusal(
+        &self,
+        task: &TaskInfo,
+        _: &Instructions,
+        info: &ContainerInfo,
+        used: ContainerUse,
+    ) -> Option<String> {
         if !matches!(used, ContainerUse::Task { .. }) {
             return Some("not implemented: custom executors in containers with images".to_owned());
         }
@@ -284,7 +291,7 @@ async fn provide(container: &Container) -> io::Result<ProvidedImage<UnpackedImag
     let name = name(image).ok_or_else(|| io::Error::other("only Docker images are supported"))?;
 
     let pull = move |name: String, must_pull| pull_with_room(container, name, must_pull);
-    let provided = provide_or_last(&container.task, name, !image.cached(), pull).await;
+    let provided = provide_or_last(&container.instructions, name, !image.cached(), pull).await;
     provided.map_err(|error| with_advice(error, container, name))
 }
 

@@ -17,9 +17,10 @@ use mesarch_containers::{
     process::ProcessId,
     task_directory,
 };
+use mesarch_proto::instructions::{DataVolume, Instructions, TaskKind, data_volume::Scope};
 use mesarch_proto::mesos::v1::{
-    CommandInfo, ContainerId, ContainerInfo, DurationInfo, FrameworkInfo, KillPolicy, Label, Labels,
-    Resource, TaskId, TaskInfo,
+    CommandInfo, ContainerId, ContainerInfo, DurationInfo, FrameworkInfo, KillPolicy, Resource, TaskId,
+    TaskInfo,
     TaskState::{self, *},
     TaskStatus,
     command_info::Uri,
@@ -29,7 +30,6 @@ use mesarch_proto::mesos::v1::{
     value::Scalar,
 };
 use mesarch_proto::report::{EndCause, InstanceReport};
-use mesarch_types::{SLOT_VARIABLE, data::EXTERNAL_LABEL};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::UnixListener,
@@ -204,10 +204,10 @@ async fn a_program_that_does_not_exist_never_runs() {
 
 #[tokio::test]
 async fn a_start_without_its_data_is_reported_as_refused() {
-    let labels = vec![Label { key: EXTERNAL_LABEL.into(), value: Some("missing".into()) }];
-    let mut info = TaskInfo { labels: Some(Labels { labels }), ..task("t", "true") };
-    let environment = serde_json::json!({ "variables": [{ "name": SLOT_VARIABLE, "value": "1" }] });
-    info.command.as_mut().unwrap().environment = serde_json::from_value(environment).unwrap();
+    let volumes =
+        vec![DataVolume { id: "missing".into(), scope: Scope::External.into(), ..Default::default() }];
+    let mut info = task("t", "true");
+    Instructions { kind: TaskKind::Service.into(), volumes, ..Default::default() }.hand_over(&mut info);
     let mut script = Script::command(info).await;
 
     let last = script.command_states(&[TaskStarting, TaskFailed]).await;

@@ -19,7 +19,7 @@ use mesarch_mesos_api::{
         encode_key, encode_launch, encode_resources, encode_uuid, encode_version,
     },
 };
-use mesarch_proto::{link, mesos::v1, wire};
+use mesarch_proto::{instructions::Instructions, link, mesos::v1, wire};
 use mesarch_state::{
     Effect, State,
     command::{
@@ -470,10 +470,15 @@ fn inventory_task(task: link::InventoryTask) -> Result<InventoryTask, InvalidMes
     let role = role_of(&info.resources);
     let acknowledged =
         if task.acknowledged.is_empty() { None } else { Some(decode_uuid(&task.acknowledged)?) };
+
+    // Restored masters need to know which data a task uses. They take no other instruction from an agent.
+    let volumes = Instructions::of_task(&task.info).volumes;
+    let mut spec = spec_conversion::task_spec(info, &key.framework, &role)?;
+    spec.info = Instructions { volumes, ..Instructions::default() }.attach(spec.info);
     Ok(InventoryTask {
         framework: key.framework.clone(),
         launch: key.launch,
-        spec: spec_conversion::task_spec(info, &key.framework, &role)?,
+        spec,
         state: task_state(task.state, "state")?,
         acknowledged,
     })

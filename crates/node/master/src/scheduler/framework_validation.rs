@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use mesarch_mesos_api::convert::{InvalidRules, constraints_from_v1, min_allocatable_from_v1};
 use mesarch_proto::mesos::v1::{self, framework_info::capability::Type, scheduler::OfferConstraints};
 use mesarch_state::command::OfferRules;
-use mesarch_types::{InvalidRole, Role, valid_text_id};
+use mesarch_types::{InvalidRole, Role, check_label_keys, valid_text_id};
 use prost::Message;
 
 /// Maximum duration that Mesos supports, in seconds: 2^63 ns.
@@ -30,6 +30,8 @@ pub(crate) enum InvalidFramework {
     TooManyRoles(usize),
     #[error("invalid role: {0}")]
     Role(#[from] InvalidRole),
+    #[error("'FrameworkInfo.labels' is invalid: {0}")]
+    Label(String),
     #[error("suppressed role '{0}' is not contained in the roles of the framework")]
     Suppressed(String),
     #[error(
@@ -72,6 +74,8 @@ pub(crate) fn validate(
     if bytes > FRAMEWORK_BYTES_MAX {
         return Err(InvalidFramework::TooLarge(bytes));
     }
+    let labels = info.labels.iter().flat_map(|labels| &labels.labels);
+    check_label_keys(labels.map(|label| label.key.as_str())).map_err(InvalidFramework::Label)?;
     let roles = roles(info)?;
     let timeout = info.failover_timeout();
     if !timeout.is_finite() || timeout.abs() > DURATION_SECONDS_MAX {
@@ -139,6 +143,14 @@ mod tests {
             (Err(error), Err(text)) => assert!(error.to_string().contains(text), "{error} instead of {text}"),
             (result, expect) => panic!("{result:?} instead of {expect:?} for {subscribe:?}"),
         }
+    }
+
+    #[test]
+    fn a_framework_has_no_reserved_labels() {
+        let labels =
+            |key: &str| Some(v1::Labels { labels: vec![v1::Label { key: key.into(), value: None }] });
+        check(|s| s.framework_info.labels = labels("mesarch.stack"), Err("reserved prefix"));
+        check(|s| s.framework_info.labels = labels(mesarch_types::RUN_LABEL), Ok(()));
     }
 
     #[test]

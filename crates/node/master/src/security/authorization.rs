@@ -16,7 +16,7 @@ use mesarch_state::{
     model::Framework,
 };
 use mesarch_types::{
-    COMPOSE_LABEL_PREFIX, Conversion, LAST_DIGEST_LABEL, Quantities, Reservation, Resource, Resources, Role,
+    COMPOSE_LABEL_PREFIX, Conversion, Quantities, Reservation, Resource, Resources, Role,
     acl::{Action, Denied, Permissions, effective_user},
     data::is_system_path,
     team::team_of_secret,
@@ -479,14 +479,8 @@ pub(crate) fn check_task(
     {
         return Err(Forbidden::AgentNetwork(team.name.clone()));
     }
-    // The leader adds this label after the check. A client that writes it names a further image.
-    let last_digest =
-        task.labels.iter().flat_map(|all| &all.labels).rfind(|label| label.key == LAST_DIGEST_LABEL);
     for name in containers(task).flat_map(images) {
         check(Action::UseImage, name)?;
-        if let Some(label) = last_digest {
-            check(Action::UseImage, &format!("{name}@{}", label.value()))?;
-        }
     }
     let mut names = secrets(task).filter_map(|secret| secret.reference.as_ref());
     Ok(names.try_for_each(|reference| check(Action::UseSecret, &reference.name))?)

@@ -6,10 +6,11 @@
 
 use bytes::Bytes;
 use mesarch_mesos_api::{
-    registry::{TeamLogin, image_of, registry_of, secret_name},
+    registry::{image_of, registry_of, secret_name},
     secrets::{files, has_unsupported_secret, secrets, secrets_mut, variable_secrets},
 };
 use mesarch_proto::{
+    instructions::TeamLogin,
     link::{RunTask, SecretValue, ToAgent, VolumeRequest, secret_value::Value, to_agent::Kind},
     mesos::v1::{Secret, TaskInfo, executor_info, secret},
 };
@@ -109,7 +110,7 @@ pub(crate) fn add_values(message: &mut ToAgent, security: &Security, ring: &KeyR
         Some(Kind::RunTask(launch)) => std::slice::from_mut(launch),
         Some(Kind::RunTaskGroup(group)) => &mut group.tasks,
         Some(Kind::VolumeRequest(VolumeRequest { pull: Some(pull), .. })) => {
-            pull.registry_login = registry_login(pull, security, ring).map(|login| login.encode());
+            pull.registry_login = registry_login(pull, security, ring);
             return;
         }
         _ => return,
@@ -120,9 +121,9 @@ pub(crate) fn add_values(message: &mut ToAgent, security: &Security, ring: &KeyR
         free -= left;
         launch.secrets = values(launch, security, ring, &mut left);
         free += left;
-        let login = registry_login(launch, security, ring).map(|login| login.encode());
-        launch.registry_login = login.filter(|login| login.len() <= free);
-        free -= launch.registry_login.as_ref().map_or(0, String::len);
+        let login = registry_login(launch, security, ring);
+        launch.registry_login = login.filter(|login| login.encoded_len() <= free);
+        free -= launch.registry_login.as_ref().map_or(0, TeamLogin::encoded_len);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mesarch_types::file_targets::MOUNT_OPTIONS;
+use mesarch_proto::instructions::MountOption;
 
 use super::NO_LABELS;
 use crate::field::Field;
@@ -24,14 +24,16 @@ pub(super) struct Item {
     pub(super) folder: PathBuf,
     pub(super) target: String,
     pub(super) is_read_only: bool,
-    /// Items of [`MOUNT_OPTIONS`].
-    pub(super) options: Vec<&'static str>,
+    pub(super) options: Vec<MountOption>,
     pub(super) tmpfs_options: Vec<String>,
     /// True with `create_host_path: false`.
     pub(super) must_exist: bool,
 }
 
 const KINDS: &[(&str, Kind)] = &[("volume", Kind::Volume), ("bind", Kind::Bind), ("tmpfs", Kind::Tmpfs)];
+
+const SELINUX: &[(&str, MountOption)] =
+    &[("z", MountOption::SelinuxShared), ("Z", MountOption::SelinuxPrivate)];
 
 const ITEM: &[Row<Item>] = &[
     Row::read("type", |field, item| item.kind = field.choice(KINDS)),
@@ -51,15 +53,15 @@ const ITEM: &[Row<Item>] = &[
 const BIND: &[Row<Item>] = &[
     Row::read("create_host_path", |field, item| item.must_exist = !field.is_true()),
     Row::read("propagation", |field, item| {
-        item.options.extend(field.parse("a mode such as rslave", known_option))
+        item.options.extend(field.parse("a mode such as rslave", MountOption::from_name))
     }),
-    Row::read("selinux", |field, item| item.options.extend(field.choice(&[("z", "z"), ("Z", "Z")]))),
+    Row::read("selinux", |field, item| item.options.extend(field.choice(SELINUX))),
     Row::refused("recursive", "a mount always includes the mounts below it; remove this field"),
 ];
 
 const TMPFS: &[Row<Item>] = &[
     Row::read("mode", |field, item| {
-        item.tmpfs_options.extend(octal_mode(field, 0o7777).map(|mode| format!("mode={mode}")));
+        item.tmpfs_options.extend(octal_mode(field, 0o7777).map(|mode| format!("mode={mode:o}")));
     }),
     Row::read("size", |field, item| {
         item.tmpfs_options.extend(field.bytes().map(|size| format!("size={size}")))
@@ -67,20 +69,15 @@ const TMPFS: &[Row<Item>] = &[
 ];
 
 const VOLUME: &[Row<Item>] = &[
-    Row::read("nocopy", |field, item| item.options.extend(field.is_true().then_some("nocopy"))),
+    Row::read("nocopy", |field, item| item.options.extend(field.is_true().then_some(MountOption::Nocopy))),
     Row::ignored("labels", NO_LABELS),
     Row::refused("subpath", "only a whole volume can be mounted; declare a volume for this part"),
 ];
 
-fn known_option(text: &str) -> Option<&'static str> {
-    MOUNT_OPTIONS.into_iter().find(|option| *option == text)
-}
-
-/// Returns the octal digits of a mode.
-pub(super) fn octal_mode(field: &Field, max: u32) -> Option<String> {
+pub(super) fn octal_mode(field: &Field, max: u32) -> Option<u32> {
     field.parse("an octal mode such as 0440", |text| {
         let mode = u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), 8).ok()?;
-        (mode <= max).then(|| format!("{mode:o}"))
+        (mode <= max).then_some(mode)
     })
 }
 
@@ -120,7 +117,7 @@ impl Item {
             ..Self::default()
         };
         for option in parts.iter().skip(2).flat_map(|options| options.split(',')) {
-            match (option, known_option(option)) {
+            match (option, MountOption::from_name(option)) {
                 (_, Some(known)) => item.options.push(known),
                 ("ro" | "rw", _) => item.is_read_only = option == "ro",
                 ("", _) => {}

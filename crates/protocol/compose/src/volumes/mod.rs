@@ -8,13 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use bytes::Bytes;
+use mesarch_proto::instructions::{FileOptions, MountOption, MountOptions};
 use mesarch_proto::mesos::v1::volume::source::{DockerVolume, Type};
 use mesarch_proto::mesos::v1::volume::{Mode, Source};
-use mesarch_proto::mesos::v1::{Label, Labels, Parameter, Secret, Volume, secret};
-use mesarch_types::FILE_LABEL_PREFIX;
-use mesarch_types::archive::{ARCHIVE_LABEL_PREFIX, SEED_PATH_PREFIX, UNPACKED_BYTES_MAX};
-use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
-use mesarch_types::file_targets::{self, FILES_BYTES_MAX, MOUNT_LABEL_PREFIX};
+use mesarch_proto::mesos::v1::{Parameter, Secret, Volume, secret};
+use mesarch_types::archive::{SEED_PATH_PREFIX, UNPACKED_BYTES_MAX};
+use mesarch_types::file_targets::{self, FILES_BYTES_MAX};
 
 pub(crate) use self::declarations::Declarations;
 use self::item::{Item, Kind, octal_mode};
@@ -45,8 +44,9 @@ pub(crate) fn stored_secret(name: String) -> Secret {
 pub(crate) struct Mounts {
     /// The mounts that have a source, sorted by path.
     pub(crate) volumes: Vec<Volume>,
-    /// The task labels with all that a [`Volume`] cannot express.
-    pub(crate) labels: Option<Labels>,
+    pub(crate) file_options: BTreeMap<String, FileOptions>,
+    pub(crate) mount_options: BTreeMap<String, MountOptions>,
+    pub(crate) anonymous_volumes: Vec<String>,
     /// The names of the volumes that must exist already.
     pub(crate) external_volumes: Vec<String>,
     /// The parameters of Docker for mounts of the type `tmpfs`.
@@ -55,30 +55,16 @@ pub(crate) struct Mounts {
 
 /// The thing at one path of a container.
 enum Mount {
-    /// `permissions` is the value of the label [`FILE_LABEL_PREFIX`].
-    File {
-        copy: FileCopy,
-        permissions: Option<String>,
-    },
-    Named {
-        volume: DockerVolume,
-        is_external: bool,
-        seed: Option<FileCopy>,
-        access: Access,
-    },
-    HostPath {
-        path: String,
-        access: Access,
-    },
+    File { copy: FileCopy, options: FileOptions },
+    Named { volume: DockerVolume, is_external: bool, seed: Option<FileCopy>, access: Access },
+    HostPath { path: String, access: Access },
     Anonymous,
-    Tmpfs {
-        options: Vec<String>,
-    },
+    Tmpfs { options: Vec<String> },
 }
 
 struct Access {
     is_read_only: bool,
-    options: Vec<&'static str>,
+    options: Vec<MountOption>,
 }
 
 pub(crate) fn read(fields: &mut Mapping, runtime: Runtime, declarations: &Declarations) -> Mounts {
@@ -145,19 +131,19 @@ fn check_files(service: &Field, mounts: &BTreeMap<String, Mount>) {
 impl Mounts {
     fn add(&mut self, target: String, mount: Mount) {
         match mount {
-            Mount::File { copy, permissions } => {
-                if let Some(permissions) = permissions.or_else(|| copy.is_program.then(|| "::555".to_owned()))
-                {
-                    self.label(format!("{FILE_LABEL_PREFIX}{target}"), permissions);
+            Mount::File { copy, mut options } => {
+                if copy.is_program && options == FileOptions::default() {
+                    options.mode = Some(0o555);
                 }
-                self.add_file(target, copy, "");
+                self.add_file(target, copy, options);
             }
             Mount::Named { volume, is_external, seed, access } => {
                 let seed_path = format!("{SEED_PATH_PREFIX}{}", volume.name);
                 if let Some(seed) =
                     seed.filter(|_| self.volumes.iter().all(|other| other.container_path != seed_path))
                 {
-                    self.add_file(seed_path, seed, &target);
+                    let options = FileOptions { seed_of: Some(target.clone()), ..FileOptions::default() };
+                    self.add_file(seed_path, seed, options);
                 }
                 self.external_volumes.extend(is_external.then(|| volume.name.clone()));
                 let source = Source {
@@ -176,7 +162,7 @@ impl Mounts {
                     &access,
                 );
             }
-            Mount::Anonymous => self.label(ANONYMOUS_VOLUME_LABEL.to_owned(), target),
+            Mount::Anonymous => self.anonymous_volumes.push(target),
             Mount::Tmpfs { options } => {
                 let value =
                     if options.is_empty() { target } else { format!("{target}:{}", options.join(",")) };
@@ -185,10 +171,10 @@ impl Mounts {
         }
     }
 
-    /// `filled` is the target of the volume whose seed the file is, or empty.
-    fn add_file(&mut self, container_path: String, copy: FileCopy, filled: &str) {
-        if copy.unpacked_bytes.is_some() {
-            self.label(format!("{ARCHIVE_LABEL_PREFIX}{container_path}"), filled.to_owned());
+    fn add_file(&mut self, container_path: String, copy: FileCopy, mut options: FileOptions) {
+        options.is_archive = copy.unpacked_bytes.is_some();
+        if options != FileOptions::default() {
+            self.file_options.insert(container_path.clone(), options);
         }
         let source =
             Source { r#type: Some(Type::Secret.into()), secret: Some(copy.secret), ..Source::default() };
@@ -203,13 +189,10 @@ impl Mounts {
     fn add_volume(&mut self, mut volume: Volume, access: &Access) {
         volume.set_mode(if access.is_read_only { Mode::Ro } else { Mode::Rw });
         if !access.options.is_empty() {
-            self.label(format!("{MOUNT_LABEL_PREFIX}{}", volume.container_path), access.options.join(","));
+            let options = access.options.iter().copied().map(i32::from).collect();
+            self.mount_options.insert(volume.container_path.clone(), MountOptions { options });
         }
         self.volumes.push(volume);
-    }
-
-    fn label(&mut self, key: String, value: String) {
-        self.labels.get_or_insert_default().labels.push(Label { key, value: Some(value) });
     }
 }
 
@@ -218,21 +201,19 @@ impl Mounts {
 struct FileItem {
     source: Option<String>,
     target: Option<String>,
-    uid: String,
-    gid: String,
-    mode: String,
+    options: FileOptions,
 }
 
 const FILE_ITEM: &[Row<FileItem>] = &[
     Row::read("source", |field, item| item.source = field.text()),
     Row::text("target", |field, item| item.target = field.text()),
-    Row::text("uid", |field, item| item.uid = id(field)),
-    Row::text("gid", |field, item| item.gid = id(field)),
-    Row::read("mode", |field, item| item.mode = octal_mode(field, 0o777).unwrap_or_default()),
+    Row::text("uid", |field, item| item.options.uid = id(field)),
+    Row::text("gid", |field, item| item.options.gid = id(field)),
+    Row::read("mode", |field, item| item.options.mode = octal_mode(field, 0o777)),
 ];
 
-fn id(field: &Field) -> String {
-    field.number(0..=u32::MAX - 1).map(|id| id.to_string()).unwrap_or_default()
+fn id(field: &Field) -> Option<u32> {
+    field.number(0..=u32::MAX - 1)
 }
 
 /// Reads an item of `configs` or `secrets`, and returns it with its target.
@@ -257,8 +238,7 @@ fn file(
         name if section == "secrets" => format!("/run/secrets/{}", name.as_ref().unwrap_or(&key)),
         name => format!("/{}", name.as_ref().unwrap_or(&key)),
     };
-    let permissions = Some([item.uid, item.gid, item.mode].join(":")).filter(|text| text != "::");
-    Some((target, Mount::File { copy: declarations.file(section, &key, field)?, permissions }))
+    Some((target, Mount::File { copy: declarations.file(section, &key, field)?, options: item.options }))
 }
 
 /// Reads an item of `volumes`, and returns it with its target.
@@ -274,22 +254,33 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
             options.extend(item.is_read_only.then(|| "ro".to_owned()));
             Mount::Tmpfs { options }
         }
-        (_, None) if item.options.contains(&"nocopy") => return field.fail("nocopy needs a named volume"),
+        (_, None) if item.options.contains(&MountOption::Nocopy) => {
+            return field.fail("nocopy needs a named volume");
+        }
         (_, None) => Mount::Anonymous,
         (Kind::Volume, Some(key)) => {
             let (volume, is_external) = declarations.volume(key, field)?;
-            let options = if item.options.contains(&"nocopy") { vec!["nocopy"] } else { Vec::new() };
+            let options = if item.options.contains(&MountOption::Nocopy) {
+                vec![MountOption::Nocopy]
+            } else {
+                Vec::new()
+            };
             Mount::Named { volume, is_external, seed: None, access: access(options) }
         }
         (Kind::Bind, Some(path)) if item.relative_source().is_none() => {
             Mount::HostPath { path: path.clone(), access: access(host_options(field, &item, path, runtime)?) }
         }
         (Kind::Bind, Some(_)) => match declarations.local.resolve(field, &item, &declarations.stack)? {
-            LocalSource::Copy(copy) => Mount::File { copy, permissions: None },
+            LocalSource::Copy(copy) => Mount::File { copy, options: FileOptions::default() },
             LocalSource::Volume { name, seed } => {
                 let volume = DockerVolume { name, driver: None, driver_options: None };
                 // A folder hides what the image has at its target.
-                Mount::Named { volume, is_external: false, seed: Some(seed), access: access(vec!["nocopy"]) }
+                Mount::Named {
+                    volume,
+                    is_external: false,
+                    seed: Some(seed),
+                    access: access(vec![MountOption::Nocopy]),
+                }
             }
         },
     };
@@ -298,11 +289,12 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
             "a volume needs `image`; use an absolute path of the agent, or add :ro to a relative folder",
         );
     }
-    let used: &[&str] = match &mount {
+    let used: &[MountOption] = match &mount {
         Mount::Named { access, .. } | Mount::HostPath { access, .. } => &access.options,
         _ => &[],
     };
     for option in item.options.iter().filter(|option| !used.contains(option)) {
+        let option = option.name();
         field.remark(&format!(
             "the option {option} is ignored, because nocopy needs a named volume, and the others an absolute path"
         ));
@@ -311,13 +303,14 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
 }
 
 /// Checks the mount of a path of the agent, and returns its options.
-fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Option<Vec<&'static str>> {
+fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Option<Vec<MountOption>> {
     if item.must_exist {
         return field.fail("agents create a missing path only if it is written; remove `create_host_path`");
     }
-    let options: Vec<_> = item.options.iter().copied().filter(|option| *option != "nocopy").collect();
+    let options: Vec<_> =
+        item.options.iter().copied().filter(|option| *option != MountOption::Nocopy).collect();
     if let Some(option) = options.first().filter(|_| runtime != Runtime::Docker) {
-        return field.fail(format!("the option {option} needs `image`"));
+        return field.fail(format!("the option {} needs `image`", option.name()));
     }
     if path.ends_with("/docker.sock") {
         field.remark(

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::mem::take;
 
-use mesarch_proto::mesos::v1::{Label, Secret};
+use mesarch_proto::mesos::v1::Secret;
 use mesarch_proto::stack::Definition;
 use mesarch_types::duration::{UnitStyle, format_exact};
 use serde_json::{Value, json};
@@ -70,12 +70,6 @@ fn number(amount: f64) -> Value {
 /// The only part of a secret that is written.
 fn description(secret: &Secret) -> &str {
     secret.reference.as_ref().map_or("sealed", |reference| reference.name.as_str())
-}
-
-/// Removes the first label with this key, and returns its value.
-fn take_label(labels: &mut Vec<Label>, key: &str) -> Option<String> {
-    let position = labels.iter().position(|label| label.key == key)?;
-    Some(labels.remove(position).value.unwrap_or_default())
 }
 
 impl Draft<'_> {

@@ -2,15 +2,14 @@
 
 use std::mem::take;
 
+use mesarch_proto::instructions::MountOption;
 use mesarch_proto::mesos::v1::volume::{Mode, source::DockerVolume};
-use mesarch_proto::mesos::v1::{Label, Secret, Volume};
-use mesarch_types::FILE_LABEL_PREFIX;
-use mesarch_types::archive::{ARCHIVE_LABEL_PREFIX, SEED_PATH_PREFIX};
-use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
-use mesarch_types::file_targets::MOUNT_LABEL_PREFIX;
+use mesarch_proto::mesos::v1::{Secret, Volume};
+use mesarch_proto::stack::Service;
+use mesarch_types::archive::SEED_PATH_PREFIX;
 use serde_json::{Map, Value, json};
 
-use super::{Draft, description, non_empty, take_label, yaml};
+use super::{Draft, description, yaml};
 
 /// A relative folder that has become a named volume.
 struct Seed {
@@ -47,14 +46,14 @@ fn folder_of(volume: &str) -> Option<String> {
 }
 
 /// Removes the files that fill a volume of the service.
-fn take_seeds(volumes: &mut Vec<Volume>, labels: &mut Vec<Label>) -> Vec<Seed> {
+fn take_seeds(volumes: &mut Vec<Volume>, service: &mut Service) -> Vec<Seed> {
     let named: Vec<_> =
         volumes.iter().filter_map(|volume| volume.source.as_ref()?.docker_volume.clone()).collect();
     let mut seeds = Vec::new();
     for volume in take(volumes) {
         match Seed::of(&volume).filter(|seed| named.iter().any(|named| seed.fills(named))) {
             Some(seed) => {
-                take_label(labels, &format!("{ARCHIVE_LABEL_PREFIX}{}", volume.container_path));
+                service.file_options.remove(&volume.container_path);
                 seeds.push(seed);
             }
             None => volumes.push(volume),
@@ -63,13 +62,13 @@ fn take_seeds(volumes: &mut Vec<Volume>, labels: &mut Vec<Label>) -> Vec<Seed> {
     seeds
 }
 
-/// Writes an item of `volumes`. Only the long syntax allows colons, and it leaves the options in `labels`.
-fn item(kind: &str, source: &str, target: &str, is_read_only: bool, labels: &mut Vec<Label>) -> Value {
+/// Writes an item of `volumes`. Only the long syntax allows colons, and it leaves the options in `service`.
+fn item(kind: &str, source: &str, target: &str, is_read_only: bool, service: &mut Service) -> Value {
     if source.contains(':') || target.contains(':') || source.starts_with('.') {
         return json!({ "type": kind, "source": source, "target": target, "read_only": is_read_only.then_some(true) });
     }
-    let mut options = if is_read_only { vec!["ro".to_owned()] } else { Vec::new() };
-    options.extend(take_label(labels, &format!("{MOUNT_LABEL_PREFIX}{target}")));
+    let mut options = if is_read_only { vec!["ro"] } else { Vec::new() };
+    options.extend(service.mount_options.remove(target).unwrap_or_default().options().map(MountOption::name));
     let options = options.join(",");
     Value::String(if options.is_empty() {
         format!("{source}:{target}")
@@ -79,10 +78,10 @@ fn item(kind: &str, source: &str, target: &str, is_read_only: bool, labels: &mut
 }
 
 impl Draft<'_> {
-    /// Takes the labels that describe the mounts. `external` has the names of the volumes that must exist
-    /// already.
-    pub(super) fn mounts(&mut self, mut volumes: Vec<Volume>, labels: &mut Vec<Label>, external: &[String]) {
-        let seeds = take_seeds(&mut volumes, labels);
+    /// Takes the fields of `service` that describe the mounts.
+    pub(super) fn mounts(&mut self, mut volumes: Vec<Volume>, service: &mut Service) {
+        let external = take(&mut service.external_volumes);
+        let seeds = take_seeds(&mut volumes, service);
         for mut volume in volumes {
             let target = take(&mut volume.container_path);
             let is_read_only = volume.mode() == Mode::Ro;
@@ -91,30 +90,30 @@ impl Draft<'_> {
             // The type follows from the field that is set.
             source.r#type = None;
             if let Some(secret) = source.secret.take() {
-                self.file(&target, &secret, labels);
+                self.file(&target, &secret, service);
             } else if let Some(named) = source.docker_volume.take() {
                 let written = match seeds.iter().find(|seed| seed.fills(&named)) {
                     Some(seed) => {
                         // A folder implies `nocopy`.
-                        take_label(labels, &format!("{MOUNT_LABEL_PREFIX}{target}"));
-                        let mut written = item("bind", &seed.folder, &target, is_read_only, labels);
+                        service.mount_options.remove(&target);
+                        let mut written = item("bind", &seed.folder, &target, is_read_only, service);
                         written["x-volume"] = json!({ "name": named.name, "first_content": seed.content });
                         written
                     }
                     None => {
-                        item("volume", &self.declare_volume(named, external), &target, is_read_only, labels)
+                        item("volume", &self.declare_volume(named, &external), &target, is_read_only, service)
                     }
                 };
                 self.push("volumes", written);
             } else if let Some(path) = volume.host_path.take_if(|path| path.starts_with('/')) {
-                self.push("volumes", item("bind", &path, &target, is_read_only, labels));
+                self.push("volumes", item("bind", &path, &target, is_read_only, service));
             } else {
                 self.untranslated("volume", &(&target, if is_read_only { "ro" } else { "rw" }));
             }
             self.rest(&format!("volume {target}"), &volume);
             self.rest(&format!("source of {target}"), &source);
         }
-        while let Some(target) = take_label(labels, ANONYMOUS_VOLUME_LABEL) {
+        for target in take(&mut service.anonymous_volumes) {
             self.push("volumes", json!({ "type": "volume", "target": target }));
         }
     }
@@ -140,16 +139,15 @@ impl Draft<'_> {
 
     /// A revision does not say whether a file was a config, a secret or a relative path. The variable of a
     /// copied folder or of a large file stands for its path.
-    fn file(&mut self, target: &str, secret: &Secret, labels: &mut Vec<Label>) {
+    fn file(&mut self, target: &str, secret: &Secret, service: &mut Service) {
         let (name, value) = self.placeholder(target, secret);
         let key = name.to_ascii_lowercase();
-        let archive = Label { key: format!("{ARCHIVE_LABEL_PREFIX}{target}"), value: Some(String::new()) };
-        let field = if labels.contains(&archive) { "file" } else { "content" };
-        labels.retain(|label| *label != archive);
+        let options = service.file_options.remove(target).unwrap_or_default();
+        self.rest(&format!("seed {target}"), &options.seed_of);
+        let field = if options.is_archive { "file" } else { "content" };
         self.shared.file["configs"][key.as_str()][field] = Value::String(value);
-        let permissions = take_label(labels, &format!("{FILE_LABEL_PREFIX}{target}")).unwrap_or_default();
-        let mut parts = permissions.splitn(3, ':');
-        let [uid, gid, mode] = [(); 3].map(|()| non_empty(parts.next().unwrap_or_default().to_owned()));
+        let [uid, gid] = [options.uid, options.gid].map(|id| id.map(|id| id.to_string()));
+        let mode = options.mode.map(|mode| format!("{mode:o}"));
         self.push(
             "configs",
             json!({ "source": key, "target": target, "uid": uid, "gid": gid, "mode": mode }),

@@ -5,10 +5,9 @@ use std::mem::take;
 use mesarch_proto::mesos::v1::environment::Variable;
 use mesarch_proto::mesos::v1::{CommandInfo, HealthCheck, TaskInfo};
 use mesarch_proto::stack::Service;
-use mesarch_types::ENTRYPOINT_WORDS_LABEL;
 use serde_json::{Value, json};
 
-use super::{Draft, duration, number, take_label, yaml};
+use super::{Draft, duration, number, yaml};
 use crate::container::Runtime;
 use crate::service::STOP_GRACE_PERIOD_MS;
 
@@ -32,18 +31,16 @@ fn take_line(command: &mut CommandInfo) -> Option<String> {
 impl Draft<'_> {
     pub(super) fn task(&mut self, service: &mut Service) {
         let mut task = service.task.take().unwrap_or_default();
-        let mut labels = task.labels.take().unwrap_or_default().labels;
+        let labels = task.labels.take().unwrap_or_default().labels;
         let mut container = task.container.take().unwrap_or_default();
-        self.mounts(take(&mut container.volumes), &mut labels, &take(&mut service.external_volumes));
-        let entrypoint_words =
-            take_label(&mut labels, ENTRYPOINT_WORDS_LABEL).and_then(|count| count.parse().ok());
+        self.mounts(take(&mut container.volumes), service);
         self.rest("labels", &labels);
         let (runtime, entrypoint) = self.container(container);
         self.command(
             task.command.take().unwrap_or_default(),
             runtime,
             entrypoint,
-            entrypoint_words.unwrap_or(0),
+            take(&mut service.entrypoint_words) as usize,
         );
         self.resources(&mut task);
         self.set("healthcheck.disable", take(&mut service.disable_check).then_some(true));

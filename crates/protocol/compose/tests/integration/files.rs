@@ -4,7 +4,6 @@
 
 use mesarch_compose::{ComposeFile, Deployer};
 use mesarch_proto::mesos::v1::{TaskInfo, volume::source::DockerVolume};
-use mesarch_types::data::ANONYMOUS_VOLUME_LABEL;
 
 /// Reads `c.yml` in a folder with further files, and with the empty folder `empty`. The errors have no
 /// folder.
@@ -79,10 +78,9 @@ fn a_file_becomes_a_definition() {
     let task = web.task.clone().unwrap();
     assert_eq!(task.kill_policy.unwrap().grace_period.unwrap().nanoseconds, 70_000_000_000);
     assert_eq!((task.limits["mem"].value, task.health_check.unwrap().http.unwrap().port), (1536.0, 3000));
-    let labels = task.labels.unwrap().labels;
-    let [label, of_entrypoint] = &labels[..] else { panic!("{labels:?}") };
-    assert_eq!((&*of_entrypoint.key, of_entrypoint.value()), ("mesarch.entrypoint_words", "1"));
-    assert_eq!((&*label.key, label.value()), ("mesarch.file:/run/secrets/key", "7::440"));
+    let key = &web.file_options["/run/secrets/key"];
+    assert_eq!((key.uid, key.gid, key.mode), (Some(7), None, Some(0o440)));
+    assert_eq!((web.entrypoint_words, task.labels), (1, None));
     let command = task.command.unwrap();
     let container = task.container.unwrap();
     assert_eq!((command.value(), command.arguments.join("|")), ("--", "serve|a b".to_owned()));
@@ -465,13 +463,11 @@ fn named_volumes(task: &TaskInfo) -> Vec<&DockerVolume> {
 }
 
 #[test]
-fn anonymous_volumes_become_labels() {
-    let volumes = "[/b, { type: volume, target: /a }, { target: /c }]";
-    let task = task(&format!("image: i, volumes: {volumes}"), &[]);
-    let labels = task.labels.unwrap().labels;
-    assert!(labels.iter().all(|label| label.key == ANONYMOUS_VOLUME_LABEL), "{labels:?}");
-    assert_eq!(labels.iter().map(|label| label.value()).collect::<Vec<_>>(), ["/a", "/b", "/c"]);
-    assert!(task.container.unwrap().volumes.is_empty());
+fn anonymous_volumes_are_no_volumes_of_the_task() {
+    let text = service("image: i, volumes: [/b, { type: volume, target: /a }, { target: /c }]");
+    let read = read_with(&text, &[]).unwrap().definition.services.remove(0);
+    assert_eq!(read.anonymous_volumes, ["/a", "/b", "/c"]);
+    assert!(read.task.unwrap().container.unwrap().volumes.is_empty());
 }
 
 #[test]

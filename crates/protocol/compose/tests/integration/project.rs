@@ -6,6 +6,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 
 use mesarch_compose::{ComposeFile, Deployer, Project};
+use mesarch_proto::instructions::MountOption;
 use mesarch_proto::mesos::v1::{TaskInfo, Volume, volume::Mode};
 use mesarch_types::archive::{self, Kind, UNPACKED_BYTES_MAX};
 
@@ -108,12 +109,9 @@ fn entries(task: &TaskInfo, target: &str) -> Vec<archive::Entry> {
     archive::unpack(data(task, target), &mut free_bytes).unwrap()
 }
 
-fn labels(task: &TaskInfo) -> Vec<String> {
-    task.labels
-        .iter()
-        .flat_map(|all| &all.labels)
-        .map(|label| format!("{}={}", label.key, label.value()))
-        .collect()
+fn mount_options(file: &ComposeFile, number: usize, target: &str) -> Vec<&'static str> {
+    let Some(mount) = file.definition.services[number].mount_options.get(target) else { return Vec::new() };
+    mount.options().map(MountOption::name).collect()
 }
 
 const LEDGER: &str =
@@ -332,7 +330,10 @@ fn a_folder_that_nobody_writes_is_copied() {
         [("", Kind::Folder), ("page", Kind::File), ("sub", Kind::Folder), ("sub/run", Kind::Program)];
     assert_eq!(found, expected.map(|(path, kind)| (path.to_owned(), kind)));
     assert_eq!(entries(task(&file, 0), "/none").len(), 1);
-    assert_eq!(labels(task(&file, 0)), ["mesarch.archive:/none=", "mesarch.archive:/www="]);
+    for target in ["/none", "/www"] {
+        let options = &file.definition.services[0].file_options[target];
+        assert!(options.is_archive && options.seed_of.is_none());
+    }
     assert_eq!(Vec::from_iter(&file.files), [&PathBuf::from("site")]);
     folder.write("site/page", "two");
     assert_ne!(folder.read().unwrap().definition, file.definition);
@@ -346,11 +347,9 @@ fn a_written_folder_is_one_volume_for_all_its_users() {
         let task = task(&file, number);
         assert_eq!((volume_name(task, target), mount(task, target).mode()), ("shop_.notes", mode));
         assert_eq!(entries(task, "/.seed/shop_.notes")[1].data, b"hello");
-        let expected = [
-            format!("mesarch.archive:/.seed/shop_.notes={target}"),
-            format!("mesarch.mount:{target}=nocopy"),
-        ];
-        assert_eq!(labels(task), expected);
+        let seed = &file.definition.services[number].file_options["/.seed/shop_.notes"];
+        assert_eq!((seed.is_archive, seed.seed_of()), (true, target));
+        assert_eq!(mount_options(&file, number, target), ["nocopy"]);
     }
     assert_warns(&file, "later changes are not copied");
     symlink("notes", folder.path.join("link")).unwrap();
@@ -405,7 +404,7 @@ fn the_files_of_a_service_count_together_and_compressed() {
 #[test]
 fn each_option_of_a_mount_takes_effect_or_is_reported() {
     let folder = Folder::with(&[("file", "")]);
-    for (item, mode, label) in [
+    for (item, mode, option) in [
         ("'v:/d'", Mode::Rw, None),
         ("'v:/d:ro'", Mode::Ro, None),
         ("{ type: volume, source: v, target: /d, read_only: true }", Mode::Ro, None),
@@ -420,10 +419,7 @@ fn each_option_of_a_mount_takes_effect_or_is_reported() {
     ] {
         let file = folder.mounting(&[item]).unwrap();
         assert_eq!((mount(task(&file, 0), "/d").mode(), file.warnings.len()), (mode, 0), "{item}");
-        assert_eq!(
-            labels(task(&file, 0)),
-            Vec::from_iter(label.map(|label| format!("mesarch.mount:/d={label}")))
-        );
+        assert_eq!(mount_options(&file, 0, "/d"), option.as_slice());
     }
     let file = folder
         .mounting(&["{ type: tmpfs, target: /d, read_only: true, tmpfs: { size: 1000, mode: 01770 } }"])

@@ -101,7 +101,7 @@ pub(super) const TARGETS: &[Target] = &[
             ("placement/mod.rs", "check_other_writers"),
             ("replacement.rs", "stops_first must_return awaited_until"),
             ("survey.rs", "locate find_conflicts remaining_copy judge distinct_copies"),
-            ("task.rs", "data_labels"),
+            ("task.rs", "data_volumes"),
             ("transition.rs", "awaited remove"),
             (
                 "unknown.rs",

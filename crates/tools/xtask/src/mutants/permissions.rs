@@ -64,7 +64,7 @@ pub(super) const TARGETS: &[Target] = &[
                 "privileges is_privileged is_confined needs_user_namespace of_container without_docker is_outside_sandbox is_harmless_file shared_files \
                  of_docker of_parameter",
             ),
-            ("registry.rs", "set_login named_registry"),
+            ("registry.rs", "named_registry"),
             ("scheduler.rs", "validate_principal"),
             ("team.rs", "of_task of_command is_plain owns_volume prefix_volumes"),
         ],

@@ -5,8 +5,8 @@
 //! service remembers the newest one. Once the service has a single replica, that copy gets a record like any
 //! other local data, and the record stays if replicas are added.
 
-use mesarch_proto::fields;
-use mesarch_types::{Millis, data::UNBOUND_LABEL};
+use mesarch_proto::instructions::Instructions;
+use mesarch_types::Millis;
 
 use crate::{
     apply_context::ApplyContext,
@@ -32,7 +32,7 @@ impl ApplyContext<'_> {
             && self.state.volume(&stack.slot_volume(name)).is_none()
         {
             let began_unbound =
-                fields::TaskInfo(&task.spec.info).labels().any(|(key, _)| key == UNBOUND_LABEL);
+                Instructions::of_task(&task.spec.info).volumes.iter().any(|volume| volume.is_unbound);
             if !began_unbound || must_bind(&stack, name) {
                 notice = Some(self.bind_first_slot(&stack, name, copy, &list));
                 unbound_copy = None;

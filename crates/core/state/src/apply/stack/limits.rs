@@ -73,7 +73,7 @@ impl ApplyContext<'_> {
             };
             let slots = per_run * if may_overlap { ACTIVE_RUNS_MAX } else { 1 };
             replicated_slots += if spec.is_global { 0 } else { slots };
-            task_bytes += slots * spec.template.task.len();
+            task_bytes += slots * spec.template.task_bytes();
             bytes += SERVICE_BYTES + slots * SLOT_BYTES;
             bytes += service.one_off.as_ref().map_or(0, |one_off| cbor::encoded_len(&**one_off));
             bytes += service.runs.iter().flat_map(|run| &run.request).map(cbor::encoded_len).sum::<usize>();

@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_fault_injection::{Fault, on};
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::TaskInfo;
 use mesarch_types::{AgentId, CommandStamp, Millis, OfferId, Resources, TaskId, WallMillis};
 use prost::Message;
@@ -361,8 +362,10 @@ impl ApplyContext<'_> {
 
         let mut info = TaskInfo::decode(spec.template.task.clone()).map_err(|_| UNKNOWN)?;
         if let Some(request) = request {
-            request.apply(&mut info).map_err(|_| UNKNOWN)?;
+            request.apply(&mut info, spec.template.entrypoint_words).map_err(|_| UNKNOWN)?;
         }
+        let mut instructions = Instructions::of_task(&overlay);
+        instructions.merge(spec.template.instructions.clone()).map_err(|_| UNKNOWN)?;
         info.merge(overlay).map_err(|_| UNKNOWN)?;
         let id = TaskId::from(info.task_id.value.as_str());
         require(
@@ -401,7 +404,7 @@ impl ApplyContext<'_> {
             Some(Place { agent: instance.agent.clone(), resources: resources.saturating_add(&surplus) });
         slot.wait = None;
         service.instances.insert(id.clone(), Arc::new(instance));
-        Ok(TaskSpec { id, info: info.encode_to_vec().into(), resources, executor: None })
+        Ok(TaskSpec { id, info: instructions.attach(info.encode_to_vec().into()), resources, executor: None })
     }
 
     fn request_offers(&mut self, stack: &mut Stack, request: OfferRequest) -> Result<(), CommandRejection> {

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_proto::fields;
+use mesarch_proto::instructions::{Instructions, data_volume::Scope};
 use mesarch_types::{
     AgentId, TaskId, TaskState,
-    data::{EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
+    data::{VolumeId, VolumeKind},
 };
 
 use crate::{
@@ -154,16 +154,15 @@ impl ApplyContext<'_> {
         }
 
         let agent = task.agent.clone();
-        let info = task.spec.info.clone();
-        for (key, value) in fields::TaskInfo(&info).labels() {
-            let location = match key {
-                LOCAL_LABEL | EXTERNAL_LABEL => Location::Restored(agent.clone()),
-                SHARED_LABEL => Location::Shared([agent.clone()].into()),
-                _ => continue,
+        let instructions = Instructions::of_task(&task.spec.info);
+        for guarded in &instructions.volumes {
+            let location = match guarded.scope() {
+                Scope::Local | Scope::External => Location::Restored(agent.clone()),
+                Scope::Shared => Location::Shared([agent.clone()].into()),
             };
-            let volume = VolumeId::from(value);
+            let volume = VolumeId::from(guarded.id.as_str());
             let is_known = self.location(&volume).is_some() || stack.unlocated.contains_key(&volume);
-            // The labels name anonymous volumes even if the image has none.
+            // The instructions name anonymous volumes even if the image has none.
             if volume.kind() != VolumeKind::Slot && !is_known {
                 self.set_location(stack, volume, location);
             }

@@ -11,10 +11,10 @@ use std::{
     path::Path,
 };
 
-use mesarch_proto::fields;
+use mesarch_proto::instructions::Instructions;
 use mesarch_types::{
     AgentId,
-    data::{DataUse, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, VolumeId, VolumeKind},
+    data::{DataUse, VolumeId, VolumeKind},
     text::first_few,
 };
 
@@ -535,12 +535,12 @@ fn loss(old: &Use<'_>, remaining: &[Use<'_>], after: &Stack) -> Option<String> {
     }
 }
 
-/// The volumes in the labels of a task, with the anonymous ones that its image may lack.
+/// The volumes in the instructions of a task, with the anonymous ones that its image may lack.
 pub fn volumes_of_task(task: &Task) -> impl Iterator<Item = VolumeId> {
-    let labels = fields::TaskInfo(&task.spec.info).labels();
-    labels
-        .filter(|(key, _)| [LOCAL_LABEL, EXTERNAL_LABEL, SHARED_LABEL].contains(key))
-        .map(|(_, value)| VolumeId::from(value))
+    Instructions::of_task(&task.spec.info)
+        .volumes
+        .into_iter()
+        .map(|volume| VolumeId::from(volume.id.as_str()))
 }
 
 impl Stack {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_proto::{fields, mesos::v1::TaskInfo};
+use mesarch_proto::{fields, instructions::Instructions, mesos::v1::TaskInfo};
 use mesarch_types::{
     Constraint, Millis, Quantities, Role, WallMillis, archive::SEED_PATH_PREFIX, cbor, data::VolumeId,
     user_namespace::UserNamespace,
@@ -154,9 +154,15 @@ pub struct Template {
     /// The container paths of the writable mounts that cannot have data, such as a tmpfs.
     #[cbor(n(17), default, skip_if = "cbor::is_default")]
     pub scratch_paths: BTreeSet<String>,
-    /// The container paths of the anonymous volumes that `task` declares.
+    /// The container paths of the anonymous volumes that the definition declares.
     #[cbor(n(18), default, skip_if = "cbor::is_default")]
     pub anonymous_paths: BTreeSet<String>,
+    /// Encoding of the part of the [`Instructions`] that comes from the definition.
+    #[cbor(n(19), with = "cbor", default, skip_if = "cbor::is_default")]
+    pub instructions: Bytes,
+    /// The number of the command's first words that the command of a run does not replace.
+    #[cbor(n(20), default, skip_if = "cbor::is_default")]
+    pub entrypoint_words: u32,
 }
 
 /// A named volume, or a host path that is no system path.
@@ -232,6 +238,16 @@ impl Template {
         let Some(container) = &mut task.container else { return self.clone() };
         container.volumes.retain(|volume| !volume.container_path.starts_with(SEED_PATH_PREFIX));
         Self { task: task.encode_to_vec().into(), ..self.clone() }
+    }
+
+    /// The instructions that all instances share.
+    pub fn decode_instructions(&self) -> Instructions {
+        Instructions::decode(self.instructions.clone()).unwrap_or_default()
+    }
+
+    /// The number of bytes that each instance copies into its task.
+    pub fn task_bytes(&self) -> usize {
+        self.task.len() + self.instructions.len()
     }
 
     /// Returns true if a mount takes the place of an anonymous volume at this container path.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{CommandInfo, Environment, TaskInfo};
-use mesarch_types::{ENTRYPOINT_WORDS_LABEL, cbor};
+use mesarch_types::cbor;
 use minicbor::{Decode, Encode};
 use prost::{DecodeError, Message};
 use serde::Serialize;
@@ -47,14 +47,11 @@ impl RunRequest {
     }
 
     /// Changes the task of a template.
-    pub(crate) fn apply(&self, task: &mut TaskInfo) -> Result<(), DecodeError> {
+    pub(crate) fn apply(&self, task: &mut TaskInfo, entrypoint_words: u32) -> Result<(), DecodeError> {
         let is_docker = task.container.as_ref().is_some_and(|container| container.docker.is_some());
-        let mut labels = task.labels.iter().flat_map(|all| &all.labels);
-        let label = labels.find(|label| label.key == ENTRYPOINT_WORDS_LABEL);
-        let kept: usize = label.and_then(|label| label.value().parse().ok()).unwrap_or_default();
         let command = task.command.get_or_insert_default();
         if !self.command.is_empty() {
-            self.replace_words(command, kept, is_docker);
+            self.replace_words(command, entrypoint_words as usize, is_docker);
         }
         let added = Environment::decode(self.environment.clone())?.variables;
         let variables = &mut command.environment.get_or_insert_default().variables;

@@ -155,7 +155,7 @@ impl State {
         let mut uses: Vec<_> = stack.reported_uses().cloned().collect();
         for task in self.unknown_instances(stack).filter(|task| task.kill.is_none()) {
             for id in volumes_of_task(task) {
-                // The labels name anonymous volumes even if the image has none. A survey finds the real ones.
+                // A task names anonymous volumes even if the image has none. A survey finds the real ones.
                 let exists = id.kind() != VolumeKind::Slot
                     || self.volume(&id).is_some()
                     || stack.unlocated.get(&id).is_some_and(|copies| !copies.is_empty());

@@ -207,6 +207,7 @@ impl Inner {
                 run: self.containers(&start.run.container),
                 kind: ContainerKind::Executor,
                 task: TaskInfo { container: info.container, ..Default::default() },
+                instructions: Default::default(),
                 sandbox: paths.sandbox,
                 persistent_volumes: info.resources.iter().filter_map(volume).collect(),
                 default_user: user,

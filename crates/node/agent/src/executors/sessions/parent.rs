@@ -10,6 +10,7 @@ use mesarch_containers::{
 };
 use mesarch_executor::ExecutorKind;
 use mesarch_mesos_api::privileges;
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerId, ExecutorInfo, FrameworkInfo, TaskInfo};
 use prost::Message;
 
@@ -207,6 +208,7 @@ impl Parent {
             kind,
             persistent_volumes: Vec::new(),
             default_user: containerizer.user(&[command.as_ref()], &self.framework)?.map(|user| user.name),
+            instructions: self.task.as_ref().map(Instructions::received).unwrap_or_default(),
             task: self.task.unwrap_or_else(|| TaskInfo { command, container, ..Default::default() }),
             sandbox: self.sandbox,
             executor_variables,

@@ -88,7 +88,7 @@ fn checkpointing_is_read_from_the_framework() {
 #[test]
 fn unsupported_features_are_rejected_with_a_message() {
     let check = |task: TaskInfo, word: &str| {
-        let text = refusal(&task).expect("refused");
+        let text = refusal(&task, &Default::default()).expect("refused");
         assert!(text.contains(word), "{text}");
     };
     let docker = ContainerInfo { r#type: container_info::Type::Docker as i32, ..Default::default() };
@@ -96,7 +96,7 @@ fn unsupported_features_are_rejected_with_a_message() {
     let executor = ExecutorInfo { container: Some(docker), ..own_executor() };
     check(TaskInfo { command: None, executor: Some(executor), ..task() }, "custom executors");
     let mesos = ContainerInfo { r#type: container_info::Type::Mesos as i32, ..Default::default() };
-    assert_eq!(refusal(&TaskInfo { container: Some(mesos.clone()), ..task() }), None);
+    assert_eq!(refusal(&TaskInfo { container: Some(mesos.clone()), ..task() }, &Default::default()), None);
     let linux = |linux_info| ContainerInfo { linux_info: Some(linux_info), ..mesos.clone() };
     let private = linux_info::IpcMode::Private as i32;
     let network = NetworkInfo { name: Some("overlay".into()), ..Default::default() };
@@ -128,7 +128,10 @@ fn unsupported_features_are_rejected_with_a_message() {
         ContainerInfo { tty_info: Some(Default::default()), ..mesos.clone() },
         ContainerInfo { rlimit_info: Some(Default::default()), ..mesos },
     ] {
-        assert_eq!(refusal(&TaskInfo { container: Some(container.clone()), ..task() }), None);
+        assert_eq!(
+            refusal(&TaskInfo { container: Some(container.clone()), ..task() }, &Default::default()),
+            None
+        );
         let default = Some(executor_info::Type::Default as i32);
         let executor =
             ExecutorInfo { container: Some(container), r#type: default, command: None, ..own_executor() };

@@ -10,13 +10,11 @@ use std::{
 };
 
 use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_proto::instructions::{DataVolume, Instructions, MountOptions, TaskKind};
 use mesarch_proto::mesos::v1::{
-    ContainerInfo, Label, Labels, TaskInfo, Volume, container_info::DockerInfo, volume::source::DockerVolume,
+    ContainerInfo, TaskInfo, Volume, container_info::DockerInfo, volume::source::DockerVolume,
 };
-use mesarch_types::data::{
-    ANONYMOUS_VOLUME_LABEL, EXTERNAL_LABEL, LOCAL_LABEL, SHARED_LABEL, STACK_LABEL, USED_LABEL, VolumeId,
-    VolumeKind,
-};
+use mesarch_types::data::{VolumeId, VolumeKind};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
@@ -33,6 +31,42 @@ use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, 
 mod folders;
 mod nesting;
 mod slots;
+
+/// One instruction about a volume or a container path.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Use {
+    Local,
+    External,
+    Shared,
+    /// Marks the previous volume.
+    Earlier,
+    /// Marks the previous volume.
+    Unbound,
+    Covered,
+    Anonymous,
+    WithOptions,
+    NoData,
+}
+
+impl Use {
+    fn add(self, id: String, instructions: &mut Instructions) {
+        let volume =
+            |id: String, scope: Scope| DataVolume { id, scope: scope.into(), ..DataVolume::default() };
+        match self {
+            Self::Local => instructions.volumes.push(volume(id, Scope::Local)),
+            Self::External => instructions.volumes.push(volume(id, Scope::External)),
+            Self::Shared => instructions.volumes.push(volume(id, Scope::Shared)),
+            Self::Earlier => instructions.volumes.last_mut().unwrap().was_used = true,
+            Self::Unbound => instructions.volumes.last_mut().unwrap().is_unbound = true,
+            Self::Covered => instructions.covered_paths.push(id),
+            Self::Anonymous => instructions.anonymous_volumes.push(id),
+            Self::WithOptions => {
+                instructions.mount_options.insert(String::new(), MountOptions::default());
+            }
+            Self::NoData => {}
+        }
+    }
+}
 
 struct Machine {
     _dir: tempfile::TempDir,
@@ -60,12 +94,12 @@ impl Machine {
         (VolumeId::of_source("shop", path.to_str().unwrap()), path)
     }
 
-    fn container(&self, labels: &[(&str, &VolumeId)]) -> Container {
-        let label = |key: &str, value: &str| Label { key: key.to_owned(), value: Some(value.to_owned()) };
-        let mut all = vec![label(STACK_LABEL, "shop")];
+    fn container(&self, uses: &[(Use, &VolumeId)]) -> Container {
+        let mut instructions =
+            Instructions { kind: TaskKind::Service.into(), stack: "shop".into(), ..Instructions::default() };
         let mut info = ContainerInfo::default();
-        for (key, id) in labels {
-            all.push(label(key, id.as_str()));
+        for (key, id) in uses {
+            key.add(id.to_string(), &mut instructions);
             if let VolumeKind::Path(path) = id.kind() {
                 info.volumes.push(Volume { host_path: Some(path.to_owned()), ..Volume::default() });
             }
@@ -73,11 +107,8 @@ impl Machine {
         Container {
             run: RunContainers { settings: self.settings.clone(), id: "run".into(), group: None },
             kind: ContainerKind::Task,
-            task: TaskInfo {
-                labels: Some(Labels { labels: all }),
-                container: Some(info),
-                ..TaskInfo::default()
-            },
+            task: TaskInfo { container: Some(info), ..TaskInfo::default() },
+            instructions,
             sandbox: self.root.clone(),
             persistent_volumes: Vec::new(),
             default_user: None,
@@ -86,20 +117,20 @@ impl Machine {
         }
     }
 
-    async fn start(&self, labels: &[(&str, &VolumeId)]) -> Result<DataWatch, String> {
-        let container = Arc::new(self.container(labels));
+    async fn start(&self, uses: &[(Use, &VolumeId)]) -> Result<DataWatch, String> {
+        let container = Arc::new(self.container(uses));
         prepare(&container, Store::WorkDir, &["/data".to_owned()], &[])
             .await
             .map_err(|error| error.to_string())
     }
 
-    async fn refusal(&self, key: &str, id: &VolumeId) -> Option<String> {
+    async fn refusal(&self, key: Use, id: &VolumeId) -> Option<String> {
         self.start(&[(key, id)]).await.err()
     }
 
     /// Runs a task that writes a file into its volume and crashes.
     async fn write(&self, id: &VolumeId, path: &Path) {
-        let watch = self.start(&[(LOCAL_LABEL, id)]).await.unwrap();
+        let watch = self.start(&[(Use::Local, id)]).await.unwrap();
         fs::write(path.join("rows"), "1").unwrap();
         end(watch, 1).await;
     }
@@ -127,7 +158,7 @@ async fn a_mark_keeps_the_last_start_of_each_slot() {
     let machine = Machine::new();
     let (id, _) = machine.host_path("db");
     for task in ["shop_db.1.900-0", "shop_db.2.a00-0", "shop_db.1.1000-0", "shop_db@1.1.1100-0"] {
-        let mut container = machine.container(&[(LOCAL_LABEL, &id)]);
+        let mut container = machine.container(&[(Use::Local, &id)]);
         container.task.task_id.value = task.to_owned();
         prepare(&Arc::new(container), Store::WorkDir, &[], &[]).await.unwrap();
     }
@@ -148,18 +179,18 @@ async fn lost_data_prevents_the_start_until_it_is_accepted() {
     let (id, path) = machine.host_path("db");
     let (new, new_path) = machine.host_path("new");
     machine.write(&id, &path).await;
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
     fs::remove_dir_all(&path).unwrap();
-    let refusal = machine.start(&[(LOCAL_LABEL, &new), (LOCAL_LABEL, &id)]).await.err().unwrap();
+    let refusal = machine.start(&[(Use::Local, &new), (Use::Local, &id)]).await.err().unwrap();
     assert!(refusal.contains("is missing or empty") && refusal.contains("assign shop"), "{refusal}");
     assert!(!path.exists() && !new_path.exists());
     fs::create_dir_all(path.join("lost+found")).unwrap();
     fs::create_dir_all(path.join("mount/of/another")).unwrap();
     fs::write(path.join("server.lock"), "1").unwrap();
     let _socket = UnixListener::bind(path.join("socket")).unwrap();
-    assert!(machine.refusal(LOCAL_LABEL, &id).await.is_some());
+    assert!(machine.refusal(Use::Local, &id).await.is_some());
     machine.volumes.accept(&id).await.unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
 #[tokio::test]
@@ -171,39 +202,37 @@ async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() 
     assert!(machine.delete(&id).await.unwrap_err().contains("no instance has used it"));
     machine.volumes.accept(&id).await.unwrap();
     fs::remove_dir_all(&path).unwrap();
-    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().len() < 380);
+    assert!(machine.refusal(Use::Local, &id).await.unwrap().len() < 380);
 }
 
 #[tokio::test]
 async fn a_read_only_host_path_must_exist_unless_the_stack_writes_it() {
     let machine = Machine::new();
     let (id, path) = machine.host_path("site");
-    let start = async |key: &str, store: Store| {
+    let start = async |key: Use, store: Store| {
         let mut container = machine.container(&[(key, &id)]);
         container.task.container.as_mut().unwrap().volumes[0].set_mode(super::Mode::Ro);
-        let command = json!({"environment": {"variables": [{"name": super::SLOT_VARIABLE, "value": "1"}]}});
-        container.task.command = Some(serde_json::from_value(command).unwrap());
         prepare(&Arc::new(container), store, &[], &[]).await.map(drop).map_err(|error| error.to_string())
     };
-    assert_eq!(start("no data", Store::Docker).await, Ok(()), "the engine decides");
-    for (key, store) in [(super::MOUNT_LABEL_PREFIX, Store::Docker), ("no data", Store::WorkDir)] {
+    assert_eq!(start(Use::NoData, Store::Docker).await, Ok(()), "the engine decides");
+    for (key, store) in [(Use::WithOptions, Store::Docker), (Use::NoData, Store::WorkDir)] {
         assert!(start(key, store).await.unwrap_err().contains("/site does not exist"));
         assert!(!path.exists());
     }
 
-    assert_eq!(start(LOCAL_LABEL, Store::WorkDir).await, Ok(()));
-    assert_eq!(start("no data", Store::WorkDir).await, Ok(()));
+    assert_eq!(start(Use::Local, Store::WorkDir).await, Ok(()));
+    assert_eq!(start(Use::NoData, Store::WorkDir).await, Ok(()));
 }
 
 #[tokio::test]
 async fn external_and_shared_volumes_must_exist() {
     let machine = Machine::new();
     let id = VolumeId::from("data");
-    for key in [EXTERNAL_LABEL, SHARED_LABEL] {
+    for key in [Use::External, Use::Shared] {
         assert!(machine.refusal(key, &id).await.unwrap().contains("does not exist"));
     }
     directory::create(&directory::of_volume(&machine.settings, "data")).unwrap();
-    for key in [EXTERNAL_LABEL, SHARED_LABEL] {
+    for key in [Use::External, Use::Shared] {
         assert_eq!(machine.refusal(key, &id).await, None);
     }
 }
@@ -212,14 +241,14 @@ async fn external_and_shared_volumes_must_exist() {
 async fn a_shared_path_must_be_configured_and_mounted() {
     let machine = Machine::new();
     let (other, _) = machine.host_path("nfs2/db");
-    assert!(machine.refusal(SHARED_LABEL, &other).await.unwrap().contains("--shared-path"));
+    assert!(machine.refusal(Use::Shared, &other).await.unwrap().contains("--shared-path"));
     let (id, path) = machine.host_path("nfs/db");
     assert!(machine.volumes.inspect(&id).await.unwrap().is_shared);
-    assert!(machine.refusal(SHARED_LABEL, &id).await.unwrap().contains("not mounted"));
+    assert!(machine.refusal(Use::Shared, &id).await.unwrap().contains("not mounted"));
     fs::create_dir(machine.root.join("nfs")).unwrap();
-    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("not mounted"));
+    assert!(machine.refusal(Use::Local, &id).await.unwrap().contains("not mounted"));
     fs::write(machine.root.join("nfs/file"), "").unwrap();
-    assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Shared, &id).await, None);
     machine.write(&id, &path).await;
     assert!(machine.delete(&id).await.unwrap_err().contains("shared"));
 }
@@ -229,11 +258,11 @@ async fn a_shared_path_is_created_only_at_its_first_use() {
     let machine = Machine::new();
     let (id, path) = machine.host_path("nfs/db");
     fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
-    let used = [(SHARED_LABEL, &id), (USED_LABEL, &id)];
+    let used = [(Use::Shared, &id), (Use::Earlier, &id)];
     let refusal = machine.start(&used).await.err().unwrap();
     assert!(refusal.contains("is missing") && refusal.contains("--empty"), "{refusal}");
     assert!(!path.exists());
-    assert_eq!(machine.refusal(SHARED_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Shared, &id).await, None);
     assert_eq!(machine.start(&used).await.err(), None);
 }
 
@@ -243,13 +272,13 @@ async fn another_runtime_does_not_start_without_the_data() {
     let id = VolumeId::from("data");
     let source = Source::Named(Store::Docker, "data".into());
     machine.volumes.marks.update(&id, |mark| mark.entry(source).had_files = true).await.unwrap();
-    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is in Docker"));
+    assert!(machine.refusal(Use::Local, &id).await.unwrap().contains("is in Docker"));
     assert!(machine.delete(&id).await.unwrap_err().contains("Docker Engine"));
 
     let copy = directory::of_volume(&machine.settings, "data");
     directory::create(&copy).unwrap();
     fs::write(directory::content(&copy).join("rows"), "1").unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None, "the operator has copied the data");
+    assert_eq!(machine.refusal(Use::Local, &id).await, None, "the operator has copied the data");
 }
 
 #[tokio::test]
@@ -261,7 +290,7 @@ async fn a_slot_keeps_its_anonymous_volumes_until_they_are_deleted() {
     let listed = machine.volumes.list().await.unwrap().remove(0);
     assert!(listed.has_files && listed.had_files && listed.bytes.is_some() && listed.stack == "shop");
     fs::remove_file(path.join("rows")).unwrap();
-    assert!(machine.refusal(LOCAL_LABEL, &slot).await.is_some());
+    assert!(machine.refusal(Use::Local, &slot).await.is_some());
     machine.delete(&slot).await.unwrap();
     machine.delete(&slot).await.unwrap();
     assert!(!path.exists() && machine.volumes.list().await.unwrap().is_empty());
@@ -297,7 +326,7 @@ async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted
     let slot = VolumeId::of_slot("shop", "db", 7);
     let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
     machine.write(&slot, &path).await;
-    let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
+    let container = Arc::new(machine.container(&[(Use::Local, &slot)]));
     let start = async |paths: &[&str]| {
         let paths: Vec<_> = paths.iter().map(ToString::to_string).collect();
         prepare(&container, Store::WorkDir, &paths, &[]).await.map(drop).map_err(|error| error.to_string())
@@ -311,14 +340,14 @@ async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted
 
 #[tokio::test]
 async fn a_moved_volume_of_the_image_does_not_bypass_mounted_data_until_that_is_accepted() {
-    for (key, name) in [(LOCAL_LABEL, "db"), (SHARED_LABEL, "nfs/db")] {
+    for (key, name) in [(Use::Local, "db"), (Use::Shared, "nfs/db")] {
         let machine = Machine::new();
         fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
         let (id, path) = machine.host_path(name);
         // The task mounts the host path at /data. Its image has one VOLUME.
         let start = async |service: &str, image: &str, volume: &str| {
             let slot = VolumeId::of_slot("shop", service, 7);
-            let mut container = machine.container(&[(key, &id), (LOCAL_LABEL, &slot)]);
+            let mut container = machine.container(&[(key, &id), (Use::Local, &slot)]);
             let info = container.task.container.as_mut().unwrap();
             info.volumes[0].container_path = "/data".to_owned();
             info.docker = Some(DockerInfo { image: image.to_owned(), ..DockerInfo::default() });
@@ -335,7 +364,7 @@ async fn a_moved_volume_of_the_image_does_not_bypass_mounted_data_until_that_is_
             assert!(refusal.contains("its data at /data") && refusal.contains("HOST --empty"), "{refusal}");
         }
         let listed = machine.volumes.list().await.unwrap();
-        assert_eq!(listed.iter().any(|info| info.id == id.as_str()), key == LOCAL_LABEL);
+        assert_eq!(listed.iter().any(|info| info.id == id.as_str()), key == Use::Local);
         machine.volumes.accept(&id).await.unwrap();
         assert_eq!(start("db", "hub:5000/db:2", "/new").await, Ok(()));
     }
@@ -344,21 +373,19 @@ async fn a_moved_volume_of_the_image_does_not_bypass_mounted_data_until_that_is_
 #[test]
 fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
     let machine = Machine::new();
-    let mut container = machine.container(&[(ANONYMOUS_VOLUME_LABEL, &"/cache/".into())]);
+    let container = machine.container(&[(Use::Anonymous, &"/cache/".into())]);
     let of_image = ["/a/", "/b/data", "/cache", "/", "c/../d"].map(str::to_owned);
     let mounted = ["/a", "/b"].map(str::to_owned);
     assert_eq!(anonymous::paths(&container, &of_image, &mounted), ["/b/data", "/cache", "/d"]);
     assert_eq!(anonymous::paths(&container, &[], &[]), ["/cache"]);
-    container.kind = ContainerKind::GroupTask("nested".into());
-    assert!(anonymous::paths(&container, &[], &[]).is_empty());
 }
 
 #[tokio::test]
 async fn a_volume_that_never_had_files_may_stay_empty() {
     let machine = Machine::new();
     let (id, _) = machine.host_path("db");
-    end(machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap(), 0).await;
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    end(machine.start(&[(Use::Local, &id)]).await.unwrap(), 0).await;
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
 #[tokio::test]
@@ -367,10 +394,10 @@ async fn files_from_before_the_first_use_must_stay() {
     let (id, path) = machine.host_path("db");
     fs::create_dir(&path).unwrap();
     fs::write(path.join("rows"), "1").unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 
     fs::remove_dir_all(&path).unwrap();
-    assert!(machine.refusal(LOCAL_LABEL, &id).await.unwrap().contains("is missing or empty"));
+    assert!(machine.refusal(Use::Local, &id).await.unwrap().contains("is missing or empty"));
 }
 
 #[tokio::test]
@@ -395,7 +422,7 @@ async fn a_task_may_give_up_a_volume_if_it_gets_no_new_one() {
     let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
     machine.write(&slot, &path).await;
 
-    let container = Arc::new(machine.container(&[(LOCAL_LABEL, &slot)]));
+    let container = Arc::new(machine.container(&[(Use::Local, &slot)]));
     let paths = ["/data", "/logs"].map(str::to_owned);
     prepare(&container, Store::WorkDir, &paths, &[]).await.unwrap();
     prepare(&container, Store::WorkDir, &paths[1..], &[]).await.unwrap();
@@ -427,7 +454,7 @@ async fn no_task_starts_while_a_container_of_another_agent_writes_its_data() {
         let listener = tokio::net::UnixListener::bind(&machine.settings.docker_socket).unwrap();
         let _engine = tokio::spawn(serve_docker(listener, running));
 
-        let container = Arc::new(machine.container(&[(LOCAL_LABEL, &id)]));
+        let container = Arc::new(machine.container(&[(Use::Local, &id)]));
         let refusal = prepare(&container, Store::Docker, &[], &[]).await.err();
         assert_eq!(refusal.is_some(), is_refused, "{refusal:?}");
         assert!(refusal.is_none_or(|error| error.to_string().contains("`docker stop old`")));

@@ -1,8 +1,25 @@
 //! Tests for the conversion of the agents' messages.
 
+use mesarch_proto::instructions::DataVolume;
 use mesarch_types::UpdateUuid;
 
 use super::*;
+
+#[test]
+fn an_inventory_gives_back_only_the_volumes_of_the_instructions() {
+    let volumes = vec![DataVolume { id: "shop_data".into(), ..Default::default() }];
+    let expected = Instructions { volumes, ..Default::default() };
+    let of_agent = Instructions { has_host_users: true, ..expected.clone() };
+    let info = v1::TaskInfo { task_id: v1::TaskId { value: "t".into() }, ..Default::default() };
+    let listed = link::InventoryTask {
+        key: Some(key(&"f".into(), &"t".into(), LaunchId::default())),
+        info: of_agent.attach(info.encode_to_vec().into()),
+        state: v1::TaskState::TaskRunning as i32,
+        ..Default::default()
+    };
+
+    assert_eq!(Instructions::of_task(&inventory_task(listed).unwrap().spec.info), expected);
+}
 
 #[test]
 fn invalid_content_of_an_executor_does_not_hide_the_state_of_tasks() {

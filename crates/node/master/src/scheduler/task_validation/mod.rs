@@ -12,15 +12,15 @@ mod resources;
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use mesarch_mesos_api::{essentials::executor_essentials, ports::PORTS_LABEL};
+use mesarch_mesos_api::essentials::executor_essentials;
 use mesarch_proto::mesos::v1::{self, executor_info};
 use mesarch_state::{
     command::{ExecutorSpec, Launch, ValidatedTask},
     model::Security,
 };
 use mesarch_types::{
-    AgentCapability, AgentId, ExecutorId, FrameworkId, Role, TaskId, acl::Permissions,
-    data::DATA_LABEL_PREFIX, valid_text_id,
+    AgentCapability, AgentId, ExecutorId, FrameworkId, Role, TaskId, acl::Permissions, check_label_keys,
+    valid_text_id,
 };
 use prost::Message;
 
@@ -260,16 +260,10 @@ fn validate_agent(info: &v1::TaskInfo, context: &Context) -> Rule {
     }
 }
 
-/// Rejects the labels that only masters may set. Agents mount the data that these labels name, whichever team
-/// it belongs to.
 fn validate_labels(info: &v1::TaskInfo) -> Rule {
-    let mut labels = info.labels.iter().flat_map(|labels| &labels.labels);
-    if labels.any(|label| label.key.starts_with(DATA_LABEL_PREFIX) || label.key == PORTS_LABEL) {
-        return Err(format!(
-            "The label '{PORTS_LABEL}' and labels that begin with '{DATA_LABEL_PREFIX}' are reserved for the masters"
-        ));
-    }
-    Ok(())
+    let of_executor = info.executor.iter().flat_map(|executor| &executor.labels);
+    let labels = info.labels.iter().chain(of_executor).flat_map(|labels| &labels.labels);
+    check_label_keys(labels.map(|label| label.key.as_str()))
 }
 
 fn validate_kill_policy(policy: Option<&v1::KillPolicy>) -> Rule {

@@ -191,11 +191,12 @@ fn commands_and_containers_are_validated() {
 }
 
 #[test]
-fn only_the_masters_set_labels_about_data_and_ports() {
+fn labels_with_the_prefix_of_mesarch_are_refused() {
     let labels = |key: &str| Some(v1::Labels { labels: vec![v1::Label { key: key.into(), value: None }] });
-    check(|t| t.labels = labels(mesarch_types::data::LOCAL_LABEL), Err("reserved for the masters"));
-    check(|t| t.labels = labels(mesarch_mesos_api::ports::PORTS_LABEL), Err("reserved for the masters"));
-    check(|t| t.labels = labels(mesarch_types::data::ANONYMOUS_VOLUME_LABEL), Ok(()));
+    check(|t| t.labels = labels("mesarch.service"), Err("reserved prefix"));
+    check(|t| t.labels = labels("mesarch.command.x"), Err("reserved prefix"));
+    check(|t| t.labels = labels(mesarch_types::COMMAND_LABEL), Ok(()));
+    check(|t| t.labels = labels("mesarch"), Ok(()));
 }
 
 #[test]

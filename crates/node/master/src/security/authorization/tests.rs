@@ -341,18 +341,6 @@ fn a_file_needs_the_acl_for_its_secret_and_no_privileges() {
 }
 
 #[test]
-fn a_last_digest_needs_the_acl_for_that_image() {
-    let mesos = json!({"image": {"type": "DOCKER", "docker": {"name": "app"}}});
-    let labels = json!({"labels": [{"key": LAST_DIGEST_LABEL, "value": "sha256:a"}]});
-    let task = json!({"container": {"type": "MESOS", "mesos": mesos}, "labels": labels});
-    task_needs(
-        &[(RunTask, Some("web")), (UseImage, Some("app")), (UseImage, Some("app@sha256:a"))],
-        "web",
-        task,
-    );
-}
-
-#[test]
 fn a_container_needs_the_acls_for_its_image_and_for_access_to_the_host() {
     let image = (UseImage, Some("app"));
     let privileged = (RunPrivileged, None);

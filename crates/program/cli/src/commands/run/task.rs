@@ -10,9 +10,9 @@ use mesarch_client::v1::scheduler::{AttributeConstraint, attribute_constraint};
 use mesarch_client::v1::{
     self, AgentId, CommandInfo, ContainerInfo, Label, Resource, TaskInfo, value, volume,
 };
-use mesarch_mesos_api::command_line::{COMMAND_LABEL, WAITING_SCRIPT, command_line};
-use mesarch_types::Scalar;
+use mesarch_mesos_api::command_line::{WAITING_SCRIPT, command_line};
 use mesarch_types::size::parse_megabytes;
+use mesarch_types::{COMMAND_LABEL, Scalar};
 
 use crate::commands::exec::SHELL;
 use crate::exit_status::usage;

@@ -17,7 +17,7 @@ struct Instance {
 
 impl Instance {
     async fn start(machine: &Machine, id: &VolumeId) -> Self {
-        let watch = machine.start(&[(LOCAL_LABEL, id)]).await.unwrap();
+        let watch = machine.start(&[(Use::Local, id)]).await.unwrap();
         Self::attach(machine, id, watch).await
     }
 
@@ -50,7 +50,7 @@ impl Instance {
 }
 
 async fn assert_refused(machine: &Machine, id: &VolumeId, text: &str) {
-    let refusal = machine.refusal(LOCAL_LABEL, id).await.unwrap();
+    let refusal = machine.refusal(Use::Local, id).await.unwrap();
     assert!(refusal.contains(text), "{refusal}");
 }
 
@@ -76,7 +76,7 @@ async fn another_folder_with_files_is_neither_used_nor_deleted_until_it_is_accep
     assert!(machine.delete(&id).await.unwrap_err().contains(REPLACED));
 
     machine.volumes.accept(&id).await.unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
 #[tokio::test]
@@ -93,12 +93,12 @@ async fn a_program_may_empty_its_folder_even_if_its_end_is_not_recorded() {
             instance.end().await;
         }
         assert!(!machine.volumes.inspect(&id).await.unwrap().had_files);
-        assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+        assert_eq!(machine.refusal(Use::Local, &id).await, None);
     }
 
     // Neither the lost executor nor a start that has failed explains a later loss.
     machine.write(&id, &path).await;
-    drop(machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap());
+    drop(machine.start(&[(Use::Local, &id)]).await.unwrap());
     fs::remove_file(path.join("rows")).unwrap();
     assert_refused(&machine, &id, EMPTIED).await;
 }
@@ -107,7 +107,7 @@ async fn a_program_may_empty_its_folder_even_if_its_end_is_not_recorded() {
 async fn a_folder_that_appears_with_the_first_container_is_known_before_a_power_failure() {
     let machine = Machine::new();
     let (id, path) = machine.host_path("db");
-    let watch = machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap();
+    let watch = machine.start(&[(Use::Local, &id)]).await.unwrap();
     let seed = machine.root.join("seed");
     fs::create_dir(&seed).unwrap();
     fs::rename(seed, &path).unwrap();
@@ -122,7 +122,7 @@ async fn a_folder_that_appears_with_the_first_container_is_known_before_a_power_
     assert_refused(&machine, &id, "is missing or empty").await;
     assert!(machine.volumes.inspect(&id).await.unwrap().had_files);
     symlink(disk, &path).unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
 #[tokio::test]
@@ -145,14 +145,14 @@ async fn an_instance_may_consume_the_files_of_one_that_has_ended() {
     producer.end().await;
 
     fs::remove_file(path.join("rows")).unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
     consumer.end().await;
 
     machine.write(&id, &path).await;
     let consumer = Instance::start(&machine, &VolumeId::of_source("other", path.to_str().unwrap())).await;
     fs::remove_file(path.join("rows")).unwrap();
     consumer.end().await;
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None, "another stack has consumed them");
+    assert_eq!(machine.refusal(Use::Local, &id).await, None, "another stack has consumed them");
 }
 
 #[tokio::test]
@@ -173,9 +173,9 @@ async fn only_a_copy_from_after_the_last_use_is_the_data() {
     setxattr(&path, TAG_ATTRIBUTE, &tags[0], XattrFlags::empty()).unwrap();
     assert_refused(&machine, &id, REPLACED).await;
     setxattr(&path, TAG_ATTRIBUTE, &tags[1], XattrFlags::empty()).unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
     setxattr(&path, TAG_ATTRIBUTE, b"a value that a container has written", XattrFlags::empty()).unwrap();
-    assert_eq!(machine.refusal(LOCAL_LABEL, &id).await, None);
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
 #[tokio::test]
@@ -185,7 +185,7 @@ async fn a_single_file_may_be_replaced_but_not_removed() {
     for text in ["first", "edited"] {
         fs::write(path.with_extension("new"), text).unwrap();
         fs::rename(path.with_extension("new"), &path).unwrap();
-        end(machine.start(&[(LOCAL_LABEL, &id)]).await.unwrap(), 0).await;
+        end(machine.start(&[(Use::Local, &id)]).await.unwrap(), 0).await;
     }
 
     fs::remove_file(&path).unwrap();

@@ -5,12 +5,12 @@ use super::*;
 /// Prepares a task that mounts the host path `db` at `/db`. Returns its anonymous volumes.
 async fn start(
     machine: &Machine,
-    labels: &[(&str, &VolumeId)],
+    uses: &[(Use, &VolumeId)],
     of_image: &[&str],
 ) -> Result<Vec<String>, String> {
     let (id, _) = machine.host_path("db");
-    let mut all = vec![(LOCAL_LABEL, &id)];
-    all.extend_from_slice(labels);
+    let mut all = vec![(Use::Local, &id)];
+    all.extend_from_slice(uses);
     let mut container = machine.container(&all);
     let info = container.task.container.as_mut().unwrap();
     info.volumes[0].container_path = "/db".to_owned();
@@ -39,19 +39,19 @@ async fn a_new_volume_of_the_image_hides_no_files_unless_the_file_declares_it() 
     let slot = VolumeId::of_slot("shop", "db", 7);
     let path = VolumeId::from("/db/data");
     // Jobs and further replicas have no slot.
-    for mut labels in [vec![(LOCAL_LABEL, &slot)], Vec::new()] {
+    for mut uses in [vec![(Use::Local, &slot)], Vec::new()] {
         let machine = Machine::new();
-        start(&machine, &labels, &[]).await.unwrap();
+        start(&machine, &uses, &[]).await.unwrap();
         write_rows(&machine.root.join("db/data"));
 
-        let refusal = start(&machine, &labels, &["/db/data"]).await.unwrap_err();
+        let refusal = start(&machine, &uses, &["/db/data"]).await.unwrap_err();
         assert!(refusal.contains("VOLUME /db/data would hide"), "{refusal}");
         assert!(!kept_folder(&machine, &slot, "/db/data").exists());
-        assert!(start(&machine, &labels, &[]).await.unwrap().is_empty(), "a rollback sees the files");
+        assert!(start(&machine, &uses, &[]).await.unwrap().is_empty(), "a rollback sees the files");
 
-        start(&machine, &labels, &["/db/logs"]).await.unwrap();
-        labels.push((ANONYMOUS_VOLUME_LABEL, &path));
-        start(&machine, &labels, &["/db/data"]).await.unwrap();
+        start(&machine, &uses, &["/db/logs"]).await.unwrap();
+        uses.push((Use::Anonymous, &path));
+        start(&machine, &uses, &["/db/data"]).await.unwrap();
     }
 }
 
@@ -59,11 +59,11 @@ async fn a_new_volume_of_the_image_hides_no_files_unless_the_file_declares_it() 
 async fn a_new_volume_of_the_image_hides_no_files_of_a_kept_one() {
     let machine = Machine::new();
     let slot = VolumeId::of_slot("shop", "db", 7);
-    let labels = [(LOCAL_LABEL, &slot)];
-    start(&machine, &labels, &["/db/a"]).await.unwrap();
+    let uses = [(Use::Local, &slot)];
+    start(&machine, &uses, &["/db/a"]).await.unwrap();
     write_rows(&kept_folder(&machine, &slot, "/db/a").join("b"));
 
-    let refusal = start(&machine, &labels, &["/db/a", "/db/a/b"]).await.unwrap_err();
+    let refusal = start(&machine, &uses, &["/db/a", "/db/a/b"]).await.unwrap_err();
     assert!(refusal.contains("would hide a part of the data shop_db@"), "{refusal}");
 }
 
@@ -81,14 +81,14 @@ async fn a_volume_that_the_image_has_always_had_may_cover_files() {
 async fn a_volume_of_the_image_that_moves_up_to_a_mount_does_not_drop_its_data() {
     let machine = Machine::new();
     let slot = VolumeId::of_slot("shop", "db", 7);
-    let labels = [(LOCAL_LABEL, &slot)];
-    start(&machine, &labels, &["/db/data"]).await.unwrap();
+    let uses = [(Use::Local, &slot)];
+    start(&machine, &uses, &["/db/data"]).await.unwrap();
     write_rows(&kept_folder(&machine, &slot, "/db/data"));
 
-    assert!(start(&machine, &labels, &["/db"]).await.unwrap_err().contains("its data at /db/data"));
-    assert_eq!(start(&machine, &labels, &["/db/data"]).await.unwrap(), ["/db/data"]);
+    assert!(start(&machine, &uses, &["/db"]).await.unwrap_err().contains("its data at /db/data"));
+    assert_eq!(start(&machine, &uses, &["/db/data"]).await.unwrap(), ["/db/data"]);
 
     let path = VolumeId::from("/db/data");
-    let declared = [(LOCAL_LABEL, &slot), (ANONYMOUS_VOLUME_LABEL, &path)];
+    let declared = [(Use::Local, &slot), (Use::Anonymous, &path)];
     assert_eq!(start(&machine, &declared, &["/db"]).await.unwrap(), ["/db/data"]);
 }

@@ -2,13 +2,13 @@
 
 use std::{fs, path::PathBuf, sync::Arc};
 
-use mesarch_types::data::{COVERED_LABEL, LOCAL_LABEL, UNBOUND_LABEL, VolumeId};
+use mesarch_types::data::VolumeId;
 
-use super::Machine;
+use super::{Machine, Use};
 use crate::data::{Store, anonymous, directory, prepare, source::Source};
 
-const BOUND: &[&str] = &[LOCAL_LABEL];
-const UNBOUND: &[&str] = &[LOCAL_LABEL, UNBOUND_LABEL];
+const BOUND: &[Use] = &[Use::Local];
+const UNBOUND: &[Use] = &[Use::Local, Use::Unbound];
 
 fn slot() -> VolumeId {
     VolumeId::of_slot("shop", "db", 7)
@@ -19,11 +19,11 @@ fn folder(machine: &Machine) -> PathBuf {
     directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot(), "/data")))
 }
 
-/// Prepares a task with these labels, whose image has these VOLUMEs. Returns its anonymous volumes.
-async fn start(machine: &Machine, keys: &[&str], of_image: &[&str]) -> Result<Vec<String>, String> {
+/// Prepares a task with these uses, whose image has these VOLUMEs. Returns its anonymous volumes.
+async fn start(machine: &Machine, keys: &[Use], of_image: &[&str]) -> Result<Vec<String>, String> {
     let slot = slot();
-    let labels: Vec<_> = keys.iter().map(|key| (*key, &slot)).collect();
-    let container = Arc::new(machine.container(&labels));
+    let uses: Vec<_> = keys.iter().map(|key| (*key, &slot)).collect();
+    let container = Arc::new(machine.container(&uses));
     let of_image: Vec<_> = of_image.iter().map(ToString::to_string).collect();
 
     let of_image = anonymous::with_earlier(&container, &of_image).await.map_err(|error| error.to_string())?;
@@ -88,11 +88,8 @@ async fn a_mount_replaces_the_data_only_where_the_masters_have_asked() {
     let (empty, _) = machine.host_path("empty");
 
     for (path, starts) in [("/other", false), ("/data", true)] {
-        let container = machine.container(&[
-            (LOCAL_LABEL, &slot()),
-            (LOCAL_LABEL, &empty),
-            (COVERED_LABEL, &path.into()),
-        ]);
+        let container =
+            machine.container(&[(Use::Local, &slot()), (Use::Local, &empty), (Use::Covered, &path.into())]);
         let prepared = prepare(&Arc::new(container), Store::WorkDir, &[], &["/data".to_owned()]).await;
         assert_eq!(prepared.is_ok(), starts, "{path}");
     }

@@ -455,7 +455,7 @@ fn a_refusal_names_every_service() {
 #[test]
 fn a_template_cannot_name_data_in_its_labels() {
     let labels = json!({"labels": {"labels": [{"key": "mesarch.data.local", "value": "blog_db@1f0c9a27"}]}});
-    Cluster::new().expect(&Permissions::all(), "a", deploy("", labels), "reserved for the masters");
+    Cluster::new().expect(&Permissions::all(), "a", deploy("", labels), "reserved prefix");
 }
 
 #[test]
