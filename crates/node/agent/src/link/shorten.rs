@@ -41,9 +41,7 @@ pub(crate) fn inventory(mut inventory: Inventory) -> Inventory {
 
 fn remove_task_data(inventory: &mut Inventory) {
     for task in &mut inventory.tasks {
-        let instructions = Instructions::of_task(&task.info);
-        shorten(&mut task.info, without_data);
-        task.info = instructions.attach(task.info.clone());
+        shorten_task(&mut task.info, without_data);
     }
 }
 
@@ -55,7 +53,7 @@ fn shorten_frameworks(inventory: &mut Inventory) {
 
 fn keep_essentials(inventory: &mut Inventory) {
     for task in &mut inventory.tasks {
-        shorten(&mut task.info, essentials);
+        shorten_task(&mut task.info, essentials);
     }
     for (_, info) in &mut inventory.executors {
         shorten(info, executor_essentials);
@@ -78,6 +76,13 @@ fn bytes(inventory: &Inventory) -> usize {
     let others = inventory.executors.iter().chain(&inventory.frameworks).map(|(_, info)| info.len());
     let resources = inventory.resources.as_ref().map(|resources| resources_to(resources).encoded_len());
     tasks.chain(others).chain(resources).sum()
+}
+
+/// Keeps the volumes of the instructions, from which restored masters learn where data is.
+fn shorten_task(info: &mut Bytes, shorter: fn(TaskInfo) -> TaskInfo) {
+    let volumes = Instructions::of_task(info).volumes;
+    shorten(info, shorter);
+    *info = Instructions { volumes, ..Instructions::default() }.attach(info.clone());
 }
 
 fn shorten<M: ApiMessage>(info: &mut Bytes, shorter: fn(M) -> M) {
@@ -132,6 +137,7 @@ fn framework_essentials(info: FrameworkInfo) -> FrameworkInfo {
 #[cfg(test)]
 mod tests {
     use mesarch_agent_core::InventoryTask;
+    use mesarch_proto::instructions::DataVolume;
     use mesarch_proto::mesos::v1::{CommandInfo, Label, Labels, Resource, TaskId};
     use mesarch_types::{LaunchId, TaskKey, TaskState};
 
@@ -176,10 +182,11 @@ mod tests {
     }
 
     #[test]
-    fn instructions_stay_when_the_data_is_removed() {
-        let info = TaskInfo { data: Some(vec![0; INVENTORY_BYTES_MAX].into()), ..TaskInfo::default() };
-        let instructions = Instructions { stack: "shop".into(), ..Instructions::default() };
-        let mut task = listed(0, &info);
+    fn a_shortened_task_still_names_its_volumes() {
+        let long = CommandInfo { value: Some("x".repeat(INVENTORY_BYTES_MAX)), ..CommandInfo::default() };
+        let volumes = vec![DataVolume { id: "shop_data".into(), ..DataVolume::default() }];
+        let instructions = Instructions { volumes, ..Instructions::default() };
+        let mut task = listed(0, &TaskInfo { command: Some(long), ..TaskInfo::default() });
         task.info = instructions.attach(task.info);
 
         let sent = inventory(Inventory { tasks: vec![task], ..Inventory::default() });
