@@ -1,13 +1,14 @@
 //! Marks the commands of teams, and gives their volumes the name of the team.
 //!
 //! The leader marks a command with a variable, because that stays with the command through checkpoints and
-//! executors. A framework can set the variable too, so only the last one counts, which is the leader's.
+//! executors. The leader refuses the variable from clients. An agent also marks the commands of sessions,
+//! whose callers can set it, so only the last one counts.
 
 use mesarch_proto::mesos::v1::{CommandInfo, TaskInfo, environment::Variable, volume::source::DockerVolume};
 use mesarch_types::data::is_volume_name;
 
 /// The variable with the name of the team.
-const TEAM_VARIABLE: &str = "MESARCH_TEAM";
+pub const TEAM_VARIABLE: &str = "MESARCH_TEAM";
 
 /// Marks a command as one of this team.
 pub fn mark(command: &mut CommandInfo, team: &str) {

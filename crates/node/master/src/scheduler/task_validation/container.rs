@@ -1,5 +1,6 @@
 //! Validates commands, environments, secrets, containers and volumes.
 
+use mesarch_mesos_api::team::TEAM_VARIABLE;
 use mesarch_proto::mesos::v1::{self, environment::variable, secret, volume};
 
 use super::Rule;
@@ -15,6 +16,11 @@ pub(super) fn validate_command(command: Option<&v1::CommandInfo>) -> Rule {
 fn validate_variable(variable: &v1::environment::Variable) -> Rule {
     let fail =
         |reason: &str| Err(format!("Environment variable '{}' {reason}", variable.name.escape_default()));
+    // Agents would treat the task as one of that team, and connect it to the team's bridge.
+    if variable.name == TEAM_VARIABLE {
+        return fail("is set by the masters; remove it");
+    }
+
     match variable.r#type() {
         variable::Type::Value if variable.secret.is_some() => {
             fail("of type 'VALUE' must not have a secret set")

@@ -200,6 +200,15 @@ fn labels_with_the_prefix_of_mesarch_are_refused() {
 }
 
 #[test]
+fn a_client_cannot_mark_a_command_as_one_of_a_team() {
+    let mark = |command: &mut Option<v1::CommandInfo>| {
+        mesarch_mesos_api::team::mark(command.as_mut().unwrap(), "shop");
+    };
+    check(|task| mark(&mut task.command), Err("is set by the masters"));
+    check_executor(|executor| mark(&mut executor.command), Err("is set by the masters"));
+}
+
+#[test]
 fn executors() {
     check_executor(|_| {}, Ok(()));
     check_executor(|e| e.executor_id.value = "a/b".into(), Err("Executor ID"));
