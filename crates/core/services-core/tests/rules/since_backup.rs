@@ -119,6 +119,24 @@ fn rule_19_the_wait_for_consent_outlasts_the_late_instance_and_the_leader() {
 }
 
 #[test]
+fn rule_19_a_consent_leaves_the_other_mounts_of_its_volume_protected() {
+    let (mut machines, _) = Machines::with_history("", "");
+    machines.present.deploy(&[database("a:/data c:/logs")]).run(60);
+    let backup = machines.present.clone();
+    machines.present.deploy(&[database("a:/data a:/export c:/logs")]).run(60);
+    for (volume, path) in [("a", "/data"), ("a", "/export"), ("c", "/logs")] {
+        machines.mark("db", volume);
+        machines.marks[0].last_mut().unwrap().path = path.into();
+    }
+
+    let mut cluster = machines.restore(backup, &[0, 1]);
+    assert_eq!(cluster.needs(StackChange::Resume), ["data:a"]);
+    cluster.change(StackChange::Resume);
+    assert_eq!(cluster.needs(StackChange::Resume), NOTHING);
+    assert_eq!(cluster.deploy_needs(&[database("c:/logs")]), ["data:a"]);
+}
+
+#[test]
 fn rule_19_a_renamed_service_needs_consent_only_for_other_data() {
     for (volume, expected) in [("a", ""), ("b", "data:b")] {
         let (mut machines, backup) = Machines::with_history("a", "");

@@ -52,9 +52,7 @@ impl ApplyContext<'_> {
         if !lost.is_empty() && stack.released.len() > RELEASED_KEPT {
             stack.released.clear();
         }
-        if let Some(record) = &mut stack.since_backup {
-            record.settle(|used| lost.contains_key(&used.volume));
-        }
+        stack.give_up_uses(&lost);
         stack.released.extend(lost.into_keys());
 
         if let Some(index) = self.state.removed_stacks.iter().position(|removed| removed.precedes(stack)) {

@@ -1,5 +1,6 @@
 //! The data that a stack has used since a restored backup. One rule protects it: **the definition must
-//! continue each such use, unless a request has named the data.**
+//! continue each such use, unless a request has given it up.** Naming a volume gives up only the known uses
+//! that the definition lacks, because other services may keep the same volume.
 //!
 //! Agents record the mounts of each start on their disks, and list them in their inventories. So the evidence
 //! outlasts the instance, and arrives in the log entry that ends the wait for its agent. Only the last start
@@ -20,7 +21,7 @@ use mesarch_types::{
 use minicbor::{Decode, Encode};
 use prost::Message;
 
-use super::{ServiceSpec, Stack, volumes_of_task};
+use super::{Risks, ServiceSpec, Stack, volumes_of_task};
 use crate::{machine::State, model::Task};
 
 /// Size of a stack's record above which it takes no further reports, in bytes.
@@ -45,7 +46,7 @@ struct LastStart {
     /// Outlasts the uses, so that a late agent cannot bring back those of an earlier start.
     #[n(0)]
     version: Epoch,
-    /// The uses that no instance has continued, and that no request has named.
+    /// The uses that no instance has continued, and that no request has given up.
     #[n(1)]
     uses: Vec<DataUse>,
 }
@@ -76,7 +77,7 @@ impl SinceBackup {
     }
 
     /// Drops the uses that need no more protection.
-    pub(crate) fn settle(&mut self, is_settled: impl Fn(&DataUse) -> bool) {
+    fn settle(&mut self, is_settled: impl Fn(&DataUse) -> bool) {
         for last in self.starts.values_mut() {
             last.uses.retain(|used| !is_settled(used));
         }
@@ -109,10 +110,21 @@ impl Stack {
         self.since_backup = Some(record);
     }
 
-    /// The reported uses that no instance has continued, and that no request has named.
+    /// Drops the reported uses of the `named` data that the definition does not continue.
+    pub(crate) fn give_up_uses(&mut self, named: &Risks) {
+        let Some(mut record) = self.since_backup.take() else { return };
+        record.settle(|used| named.contains_key(&used.volume) && !self.has_successor(used));
+        self.since_backup = Some(record);
+    }
+
+    /// The reported uses that no instance has continued, and that no request has given up.
     pub fn reported_uses(&self) -> impl Iterator<Item = &DataUse> {
         let starts = self.since_backup.iter().flat_map(|record| record.starts.values());
-        starts.flat_map(|last| &last.uses).filter(|used| !self.released.contains(&used.volume))
+        starts.flat_map(|last| &last.uses)
+    }
+
+    fn has_successor(&self, used: &DataUse) -> bool {
+        self.target_specs().any(|(name, spec)| self.continues(name, spec, used))
     }
 
     /// Returns true if the service `name` continues a use with this definition.
@@ -136,23 +148,26 @@ impl Stack {
 }
 
 impl State {
-    /// The uses since the backup that the definition does not continue, and that no request has named.
+    /// The uses since the backup that the definition does not continue, and that no request has given up.
     pub fn stranded_uses(&self, stack: &Stack) -> Vec<DataUse> {
         if stack.is_removing {
             return Vec::new();
         }
 
-        let mut uses = self.uses_since_backup(stack);
-        uses.retain(|used| {
-            !stack.released.contains(&used.volume)
-                && !stack.target_specs().any(|(name, spec)| stack.continues(name, spec, used))
-        });
+        let mut uses = self.uses_of_unknown_instances(stack);
+        uses.retain(|used| !stack.released.contains(&used.volume));
+        uses.extend(stack.reported_uses().cloned());
+        uses.retain(|used| !stack.has_successor(used));
         uses
     }
 
     /// The reported uses, and those of the tasks without a record. A use may appear twice.
     pub(super) fn uses_since_backup(&self, stack: &Stack) -> Vec<DataUse> {
-        let mut uses: Vec<_> = stack.reported_uses().cloned().collect();
+        stack.reported_uses().cloned().chain(self.uses_of_unknown_instances(stack)).collect()
+    }
+
+    fn uses_of_unknown_instances(&self, stack: &Stack) -> Vec<DataUse> {
+        let mut uses = Vec::new();
         for task in self.unknown_instances(stack).filter(|task| task.kill.is_none()) {
             for id in volumes_of_task(task) {
                 // A task names anonymous volumes even if the image has none. A survey finds the real ones.
