@@ -44,6 +44,9 @@ pub(crate) fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
 
     if new.template.pulled_in > old.template.pulled_in {
         lines.push("the image is pulled again, because its tag has a new or unknown digest".to_owned());
+    } else if new.template.pulled_in < old.template.pulled_in && new.template.image() == old.template.image()
+    {
+        lines.push("the image returns to an earlier digest of its tag, which may be a downgrade".to_owned());
     } else if lines.is_empty() && old.template != new.template {
         lines.push(
             if old.template.task == new.template.task { "restarted" } else { "the task changed" }.to_owned(),

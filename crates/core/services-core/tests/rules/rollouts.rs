@@ -448,6 +448,19 @@ fn rule_18_with_always_each_deploy_resolves_the_tag_again() {
 }
 
 #[test]
+fn rule_18_the_plan_of_a_rollback_across_a_pull_names_the_change_of_the_image() {
+    let mut cluster = Cluster::new(1);
+    for _ in 0..2 {
+        start_with_digest(cluster.deploy(&always_pulling("mute")));
+    }
+
+    let before = cluster.stack().clone();
+    let first = Revision { services: before.revisions[&1].services.clone(), ..Revision::default() };
+    let plan = plan(Some(&before), cluster.change(StackChange::Deploy(first)).simulation.clone(), SHOP);
+    assert!(format!("{plan:?}").contains("returns to an earlier digest"), "{plan:?}");
+}
+
+#[test]
 fn rule_18_only_with_always_each_run_of_a_job_resolves_the_tag_again() {
     let [always] = always_pulling("mute");
     for (service, second_run) in
