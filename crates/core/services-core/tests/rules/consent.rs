@@ -18,7 +18,7 @@ use crate::{
 pub(crate) const NOTHING: [&str; 0] = [];
 
 /// Adds mounts in the short form of Compose. The volumes `nfs-…` are the same directory of a server.
-fn mounting(mounts: &str, service: pb::Service) -> pb::Service {
+pub(crate) fn mounting(mounts: &str, service: pb::Service) -> pb::Service {
     in_docker(service, mounts.split_whitespace().map(volume).collect())
 }
 

@@ -2,15 +2,15 @@
 
 use mesarch_state::{
     command::{Inventory, StackChange},
-    model::stack::WaitReason,
+    model::stack::{Phase, WaitReason},
 };
 use mesarch_types::data::DataUse;
 
 use crate::{
     agents::restore_without_agents,
     cluster::*,
-    consent::{NOTHING, database, other, with_tmpfs},
-    data::files,
+    consent::{NOTHING, database, mounting, other, with_tmpfs},
+    data::{db, files},
 };
 
 /// A cluster, and the marks on its two agents. The volume `b` is on the second one.
@@ -134,6 +134,23 @@ fn rule_19_a_consent_leaves_the_other_mounts_of_its_volume_protected() {
     cluster.change(StackChange::Resume);
     assert_eq!(cluster.needs(StackChange::Resume), NOTHING);
     assert_eq!(cluster.deploy_needs(&[database("c:/logs")]), ["data:a"]);
+}
+
+#[test]
+fn rule_19_a_failed_rollout_pauses_if_the_backup_lacks_a_newer_mount() {
+    let (mut machines, _) = Machines::with_history("", "");
+    machines.present.deploy(&[database("a:/logs")]).run(60);
+    let backup = machines.present.clone();
+    let newest = [database("a:/logs c:/data")];
+    machines.present.deploy(&newest).run(60);
+    machines.mark("db", "c");
+
+    let mut cluster = machines.restore(backup, &[0, 1]);
+    cluster.deploy(&[mounting("a:/logs c:/data", db("mute"))]).run(700);
+    assert_eq!(cluster.phase("db"), Phase::Failed);
+
+    cluster.deploy(&newest).run(120);
+    assert_eq!(cluster.programs("db"), ["v1"]);
 }
 
 #[test]

@@ -258,6 +258,14 @@ impl State {
         };
         let mut after = stack.clone();
         after.services.insert(name.to_owned(), returned.into());
+
+        let stranded = self.stranded_uses(stack);
+        if let Some(used) = self.stranded_uses(&after).iter().find(|used| !stranded.contains(used)) {
+            return Some(format!(
+                "{name} would lack the data {}, which was used since the backup",
+                used.volume
+            ));
+        }
         self.newly_shared_data(Some(stack), &after).into_values().next()
     }
 
