@@ -139,6 +139,11 @@ pub enum StackError {
         "{0} is global, so each agent has its own data; `mesarch exec` runs a command beside one instance"
     )]
     DataPerAgent(String),
+    #[error(
+        "{service} cannot start while the command {job} may write its data; wait for its end, or run \
+         `mesarch job stop {job}`"
+    )]
+    CommandWritesData { service: String, job: String },
     #[error("{value} {what} exceed the limit of {max}")]
     Limit { what: &'static str, value: usize, max: usize },
 }

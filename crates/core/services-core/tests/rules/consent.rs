@@ -107,9 +107,9 @@ fn a_week_of_normal_work_needs_no_consent() {
         StackChange::Scale("web".into(), 4),
         StackChange::Stop("web".into()),
         StackChange::Start("web".into()),
-        StackChange::RunOnce("db".into()),
         scale(0),
         scale(1),
+        StackChange::RunOnce("db".into()),
         StackChange::Resume,
     ] {
         assert_eq!(cluster.needs(change.clone()), NOTHING);

@@ -310,6 +310,31 @@ fn a_one_off_command_runs_beside_the_data_with_the_entry_point_and_without_ports
 }
 
 #[test]
+fn no_request_starts_a_service_while_its_one_off_command_writes_its_data() {
+    let definition = [with_volume(service("db", "v1", 1))];
+    let running = Cluster::with(&definition);
+    let stop = || StackChange::Stop("db".into());
+    let scale = |replicas| StackChange::Scale("db".into(), replicas);
+    let refusal = |job| StackError::CommandWritesData { service: "db".into(), job };
+
+    for (off, on) in [
+        (stop(), StackChange::Start("db".into())),
+        (stop(), running.deployment(&definition, false)),
+        (scale(0), scale(1)),
+    ] {
+        let mut cluster = running.clone();
+        cluster.change(off).run(60);
+        cluster.change(StackChange::RunOnce(request("db", &["upgrade"]))).run(5);
+        let job = cluster.stack().services.keys().next_back().unwrap().clone();
+        assert_eq!(cluster.try_change(on.clone()), Outcome::Denied(refusal(format!("{SHOP}/{job}")).into()));
+
+        cluster.change(StackChange::StopRuns(job, None)).run(5);
+        cluster.change(on).run(60);
+        assert_eq!(cluster.programs("db."), ["v1"]);
+    }
+}
+
+#[test]
 fn one_off_commands_are_limited_and_need_data_with_one_location() {
     let mut cluster = Cluster::with(&[web("v1"), global(with_volume(service("log", "v1", 1)))]);
     let run = |service| StackChange::RunOnce(request(service, &["ls"]));

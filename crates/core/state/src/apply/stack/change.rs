@@ -90,6 +90,9 @@ impl ApplyContext<'_> {
             }
         }
 
+        if let Some(before) = self.state.stack(&stack.name) {
+            stack.check_no_start_beside_one_off(before)?;
+        }
         if may_grow {
             self.fit_into_limits(&mut stack)?;
         }

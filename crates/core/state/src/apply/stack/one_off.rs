@@ -7,7 +7,10 @@
 use std::sync::Arc;
 
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{CommandStamp, Millis, text::one_off_name};
+use mesarch_types::{
+    CommandStamp, Millis, WallMillis,
+    text::{one_off_name, service_of_one_off},
+};
 use prost::Message;
 
 use crate::{
@@ -40,15 +43,34 @@ impl Stack {
         self.start_requested_run(at, &job, request).ok_or_else(not_rolled_out)
     }
 
+    /// Refuses a change that starts a service while one of its commands writes its data, such as the upgrade
+    /// of a database. Repairs are no changes, so a forgotten command keeps no crashed service down.
+    pub(super) fn check_no_start_beside_one_off(&self, before: &Self) -> Result<(), StackError> {
+        for (job, record) in &self.services {
+            let Some((name, spec)) = service_of_one_off(job).zip(record.one_off.as_ref()) else { continue };
+            let Some((old, new)) = before.services.get(name).zip(self.services.get(name)) else { continue };
+
+            let starts = (old.is_stopped && !new.is_stopped) || (old.replicas == 0 && new.replicas > 0);
+            let template = &spec.template;
+            let writes = template
+                .volumes
+                .iter()
+                .any(|(source, usage)| *usage != VolumeUse::Ephemeral && template.writes(source));
+            if starts && writes && end_of_one_off(record).is_none() {
+                let job = format!("{}/{job}", self.name);
+                return Err(StackError::CommandWritesData { service: name.to_owned(), job });
+            }
+        }
+        Ok(())
+    }
+
     fn make_room_for_one_off(&mut self) -> Result<(), StackError> {
         let mut active = 0;
         let mut ended = Vec::new();
         for (name, job) in self.services.iter().filter(|(_, service)| service.one_off.is_some()) {
-            match job.runs.last().and_then(|run| run.end_time) {
-                Some(end) if job.instances.values().all(|instance| !instance.is_reachable) => {
-                    ended.push((end, name.clone()));
-                }
-                _ => active += 1,
+            match end_of_one_off(job) {
+                Some(end) => ended.push((end, name.clone())),
+                None => active += 1,
             }
         }
         if active >= ACTIVE_RUNS_MAX {
@@ -62,6 +84,14 @@ impl Stack {
         }
         Ok(())
     }
+}
+
+/// Returns `None` while the command runs, or may still start.
+fn end_of_one_off(job: &Service) -> Option<WallMillis> {
+    if job.instances.values().any(|instance| instance.is_reachable) {
+        return None;
+    }
+    job.runs.last()?.end_time
 }
 
 /// Derives the definition of the job. It has no ports and no check, and its anonymous volumes end with it.
