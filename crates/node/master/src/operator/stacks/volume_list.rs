@@ -70,6 +70,16 @@ pub(super) fn volume_users<'a>(
     users
 }
 
+/// Describes the services that have used each volume since a restored backup.
+fn users_since_backup<'a>(stacks: &[&'a Stack]) -> BTreeMap<&'a VolumeId, BTreeSet<String>> {
+    let mut users = BTreeMap::<_, BTreeSet<_>>::new();
+    for used in stacks.iter().copied().flat_map(Stack::reported_uses) {
+        let user = format!("{}/{} (since the backup)", used.stack, used.service());
+        users.entry(&used.volume).or_default().insert(user);
+    }
+    users
+}
+
 /// The stack and the role to which a copy belongs. The report of its agent counts only if the masters have no
 /// record.
 pub(super) fn owner_of(state: &State, id: &VolumeId, info: Option<&VolumeInfo>) -> Option<(String, Role)> {
@@ -88,6 +98,8 @@ pub(super) fn merge(
     reports: &BTreeMap<AgentId, VolumeInfos>,
 ) -> Vec<VolumeCopy> {
     let stacks = state.stacks().map(|stack| &**stack).filter(|stack| sees_volumes(permissions, &stack.role));
+    let stacks: Vec<_> = stacks.collect();
+    let newer_users = users_since_backup(&stacks);
     let users = volume_users(stacks);
 
     let mut copies = Vec::new();
@@ -125,7 +137,12 @@ pub(super) fn merge(
             (Some(_), None) => CopyState::Unused,
         };
 
-        let users = own_users.into_iter().map(|user| user.display_name(&owner)).collect();
+        let mut users: Vec<_> = own_users.into_iter().map(|user| user.display_name(&owner)).collect();
+        // The newest data must not look abandoned because a restored definition lacks it.
+        if all_users.is_empty() {
+            users.extend(newer_users.get(id).into_iter().flatten().cloned());
+        }
+
         copies.push(VolumeCopy {
             name: id.to_string(),
             stack: owner,

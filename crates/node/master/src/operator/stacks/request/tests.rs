@@ -19,7 +19,7 @@ use mesarch_state::{
 use mesarch_types::{
     AgentId, ClusterId, Quantities, Quota, TaskState,
     acl::{Acls, Entity, Permissions, Rule},
-    data::VolumeId,
+    data::{DataUse, VolumeId},
     team::{ReadAccess, Rights},
 };
 use serde_json::{Value, json};
@@ -546,6 +546,50 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
     let leftover = BTreeMap::from([(VolumeId::from("shop.data"), VolumeInfo { is_leftover: true, ..info })]);
     let copies = merge(&cluster.0.state, &alice, "", &BTreeMap::from([(AgentId::from("other"), leftover)]));
     assert_eq!(copies.iter().find(|copy| copy.agent_id == "other").unwrap().state(), CopyState::Unused);
+}
+
+#[test]
+fn the_list_of_volumes_names_the_users_since_a_restored_backup() {
+    let mut cluster = Cluster::new();
+    let alice = cluster.user(&["shop"], &["run_privileged_containers"]);
+    cluster.expect(&alice, "a", deploy("", with_volume()), "");
+    cluster.0.state.forget_streams();
+    cluster.0.state.drop_outdated_requests();
+    cluster.0.apply(Command::BeginTerm(BeginTerm {
+        cluster: ClusterId([1; 16]),
+        incarnation: 2,
+        level: 1,
+        policy: None,
+        election: None,
+    }));
+
+    let id = VolumeId::from("shop.newer");
+    let used = DataUse {
+        stack: "a".into(),
+        role: "shop".into(),
+        task: format!("a_web.1.{:x}00-0", u64::MAX),
+        volume: id.clone(),
+        path: "/data".into(),
+        is_writable: true,
+    };
+    let known = cluster.0.state.agents().next().unwrap();
+    let agent = known.id.clone();
+    let mut link = known.link;
+    link.serial += 1;
+    cluster.0.apply(Command::AttachAgent(AttachAgent {
+        agent: agent.clone(),
+        link,
+        spec: None,
+        inventory: Some(Inventory { data_uses: vec![used], ..Inventory::default() }),
+        stored: Default::default(),
+        nonce: None,
+    }));
+
+    let info = VolumeInfo { stack: "a".into(), role: "shop".into(), ..Default::default() };
+    let reports = BTreeMap::from([(agent, BTreeMap::from([(id, info)]))]);
+    let copies = merge(&cluster.0.state, &alice, "a", &reports);
+    let newer = copies.iter().find(|copy| copy.name == "shop.newer").unwrap();
+    assert_eq!(newer.users, ["a/web (since the backup)"]);
 }
 
 #[test]
