@@ -37,7 +37,7 @@ case_the_name_of_a_service_never_resolves_outside() {
   spawn file hub "${nameserver[@]}" 10.0.0.2 db {db,wiki-file}.file.example
   spawn daemon hub "${nameserver[@]}" 10.0.0.3 db {db,wiki-daemon}.daemon.example
   spawn stub a1 "${nameserver[@]}" 127.0.0.53 private.example
-  printf 'nameserver 10.0.0.1\nsearch corp.example\n' | replace_etc resolv.conf
+  printf 'nameserver 10.0.0.1\nsearch corp.example\noptions ndots:2\n' | replace_etc resolv.conf
   mount -t tmpfs settings /etc/docker
   start_with_docker
 
@@ -71,6 +71,9 @@ END
     prints '^1$' docker inspect --format '{{len .HostConfig.Dns}}' "$(container_of $caller)"
   done
   eventually prints '(10\.0\.0\.1:' resolve machine db.corp.example
+
+  : A container without options does not inherit ndots from the machine.
+  eventually prints '(198\.18\.' resolve prying db
 
   : The forwarder reaches no nameserver for a container that the container cannot reach.
   prints 'bad address' resolve prying private.example

@@ -145,5 +145,13 @@ impl Resolver {
             host.uts_mode.is_some() || request.hostname.as_ref().is_some_and(|name| name.contains('.'));
         let domain = if may_have_domain { "invalid" } else { "." };
         host.dns_search = Some(vec![domain.to_owned()]);
+
+        // With any `ndots`, Docker's own resolver passes on no name without a dot. An empty list would
+        // inherit the options of the daemon or the machine, so it gets a default of the C library.
+        let options = host.dns_options.get_or_insert_default();
+        options.retain(|option| !option.starts_with("ndots"));
+        if options.is_empty() {
+            options.push("attempts:2".to_owned());
+        }
     }
 }
