@@ -287,7 +287,7 @@ END
   grep -E '^(services|  once):' swarm.yml >once.yml
   mesarch stack deploy once.yml --name=once --timeout=1m
   kill_server registry
-  mesarch stack deploy once.yml --name=once --timeout=1m 2>deploy.log
+  mesarch stack deploy once.yml --name=once --timeout=1m >deploy.log
   prints 'counts as unchanged' cat deploy.log
   start_registry
 }
