@@ -129,6 +129,7 @@ pub(crate) async fn a_member_follows_the_page_with_docker(socket_flag: String) -
             "image: box\n    init: true\n    entrypoint: env IN_ENTRYPOINT=yes\n    command: httpd -f -p 8000 -h /www",
         ),
         ("target: index.html", "target: /www/index.html"),
+        ("{ shutdown_delay: 0s }", "{ shutdown_delay: 0s, discovery: true }"),
         ("http.server/http.sever", "-h .www/-h nowhere"),
         ("command: echo", "image: box\n    command: echo"),
     ];
