@@ -11,7 +11,11 @@ use mesarch_state::{
     State,
     model::stack::{Location, Stack, VolumeUse},
 };
-use mesarch_types::{AgentId, Role, acl::Permissions, data::VolumeId};
+use mesarch_types::{
+    AgentId, Role,
+    acl::Permissions,
+    data::{DataUse, VolumeId},
+};
 
 use crate::leader::volume_requests::VolumeInfos;
 
@@ -70,14 +74,19 @@ pub(super) fn volume_users<'a>(
     users
 }
 
-/// Describes the services that have used each volume since a restored backup.
-fn users_since_backup<'a>(stacks: &[&'a Stack]) -> BTreeMap<&'a VolumeId, BTreeSet<String>> {
-    let mut users = BTreeMap::<_, BTreeSet<_>>::new();
-    for used in stacks.iter().copied().flat_map(Stack::reported_uses) {
-        let user = format!("{}/{} (since the backup)", used.stack, used.service());
-        users.entry(&used.volume).or_default().insert(user);
+/// Returns the uses since a restored backup whose volumes no definition of their stack has. This is the
+/// newest data, although it looks abandoned.
+pub(super) fn uses_without_definition<'a>(
+    stacks: impl IntoIterator<Item = &'a Stack>,
+) -> BTreeMap<&'a VolumeId, Vec<&'a DataUse>> {
+    let mut uses = BTreeMap::<_, Vec<_>>::new();
+    for stack in stacks.into_iter().filter(|stack| stack.since_backup.is_some() && !stack.is_removing) {
+        let defined = volume_users([stack]);
+        for used in stack.reported_uses().filter(|used| !defined.contains_key(&used.volume)) {
+            uses.entry(&used.volume).or_default().push(used);
+        }
     }
-    users
+    uses
 }
 
 /// The stack and the role to which a copy belongs. The report of its agent counts only if the masters have no
@@ -99,7 +108,7 @@ pub(super) fn merge(
 ) -> Vec<VolumeCopy> {
     let stacks = state.stacks().map(|stack| &**stack).filter(|stack| sees_volumes(permissions, &stack.role));
     let stacks: Vec<_> = stacks.collect();
-    let newer_users = users_since_backup(&stacks);
+    let newer_uses = uses_without_definition(stacks.iter().copied());
     let users = volume_users(stacks);
 
     let mut copies = Vec::new();
@@ -138,10 +147,10 @@ pub(super) fn merge(
         };
 
         let mut users: Vec<_> = own_users.into_iter().map(|user| user.display_name(&owner)).collect();
-        // The newest data must not look abandoned because a restored definition lacks it.
-        if all_users.is_empty() {
-            users.extend(newer_users.get(id).into_iter().flatten().cloned());
-        }
+        let newer = newer_uses.get(id).into_iter().flatten();
+        let newer_users: BTreeSet<_> =
+            newer.map(|used| format!("{}/{} (since the backup)", used.stack, used.service())).collect();
+        users.extend(newer_users);
 
         copies.push(VolumeCopy {
             name: id.to_string(),

@@ -20,7 +20,7 @@ use mesarch_types::{AgentId, data::VolumeId, text::first_few};
 use super::{
     ATTEMPTS_MAX,
     request::{check_name, check_volume_id},
-    volume_list::{VolumeUser, merge, owner_of, volume_users},
+    volume_list::{VolumeUser, merge, owner_of, uses_without_definition, volume_users},
 };
 use crate::{
     leader::volume_requests::{VolumeClient, VolumeRequestError},
@@ -226,7 +226,8 @@ pub(super) fn check_has_files(
     Ok(())
 }
 
-/// Fails if an instance mounts a copy, or if a stack other than its owner would start without it.
+/// Fails if an instance mounts a copy, if only a restore has taken it from its stack, or if a stack other
+/// than its owner would start without it.
 pub(super) fn check_unused(
     state: &State,
     id: &VolumeId,
@@ -239,6 +240,15 @@ pub(super) fn check_unused(
         return Err(ApiError::Conflict(format!(
             "{id} is in use on {host}; remove its services from the stack {} first, or scale them to 0",
             first_few(running)
+        )));
+    }
+
+    let newer_uses = uses_without_definition(state.stacks().map(|stack| &**stack));
+    if let Some(used) = newer_uses.get(id).and_then(|uses| uses.first()) {
+        let stack = &used.stack;
+        return Err(ApiError::Conflict(format!(
+            "the stack {stack} has used {id} since the backup; deploy its newest file, or first give up that \
+             data with `mesarch stack resume {stack} --allow data:{id}`"
         )));
     }
 

@@ -549,7 +549,7 @@ fn the_list_of_volumes_trusts_an_agent_only_without_a_record() {
 }
 
 #[test]
-fn the_list_of_volumes_names_the_users_since_a_restored_backup() {
+fn data_that_was_used_since_a_restored_backup_has_a_user_and_cannot_be_deleted() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &["run_privileged_containers"]);
     cluster.expect(&alice, "a", deploy("", with_volume()), "");
@@ -584,6 +584,9 @@ fn the_list_of_volumes_names_the_users_since_a_restored_backup() {
         stored: Default::default(),
         nonce: None,
     }));
+
+    let refusal = check_unused(&cluster.0.state, &id, &agent, "a").unwrap_err().to_string();
+    assert!(refusal.contains("stack resume a --allow data:shop.newer"), "{refusal}");
 
     let info = VolumeInfo { stack: "a".into(), role: "shop".into(), ..Default::default() };
     let reports = BTreeMap::from([(agent, BTreeMap::from([(id, info)]))]);
