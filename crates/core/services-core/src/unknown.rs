@@ -165,26 +165,19 @@ fn is_predecessor(view: &ServiceView<'_>, target: Target<'_>, task: &Task) -> bo
     })
 }
 
-/// Returns the stranded volume for which a slot waits. A service that the stack lacks may be the predecessor
-/// of any service with data.
+/// Returns the stranded volume for which a slot waits.
 pub(crate) fn stranded_volume<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a VolumeId> {
     let context = view.context;
-    for used in &context.stranded {
-        let name = used.service();
-        let may_be_renamed = context.stack.target_spec(name).is_none() && target.spec.template.writes_data;
-        if name == view.name || may_be_renamed {
-            return Some(&used.volume);
-        }
-    }
-    None
+    let used =
+        context.stranded.iter().find(|used| context.stack.is_held_back_by(view.name, target.spec, used))?;
+    Some(&used.volume)
 }
 
 /// Returns data that a service has used since the backup, and that the revision of a slot lacks. The rollout
 /// of the newest file may wait for a dependency, and a repair must not return to the old data meanwhile.
 pub(crate) fn bypassed_volume<'a>(view: &ServiceView<'a>, target: Target<'_>) -> Option<&'a VolumeId> {
     let stack = view.context.stack;
-    let mut own = stack.reported_uses().filter(|used| used.service() == view.name);
-    own.find(|used| !stack.continues(view.name, target.spec, used)).map(|used| &used.volume)
+    stack.bypassed_use(view.name, target.spec).map(|used| &used.volume)
 }
 
 /// A local volume that a task without a record uses on one agent, while it is also on another.

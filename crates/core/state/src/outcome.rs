@@ -144,6 +144,11 @@ pub enum StackError {
          `mesarch job stop {job}`"
     )]
     CommandWritesData { service: String, job: String },
+    #[error(
+        "the run may get outdated data, because the stack has used {volume} since the backup; first roll out \
+         the newest file, or give up that data with `mesarch stack resume {stack} --allow data:{volume}`"
+    )]
+    RunLacksData { stack: String, volume: String },
     #[error("{value} {what} exceed the limit of {max}")]
     Limit { what: &'static str, value: usize, max: usize },
 }

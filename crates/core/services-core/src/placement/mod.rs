@@ -273,7 +273,10 @@ fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) -> Result<(
     if awaits_handover || unknown::has_writer(view, request.target) {
         return Err(WaitReason::Predecessor);
     }
-    if unknown::bypassed_volume(view, request.target).is_some() {
+
+    if unknown::stranded_volume(view, request.target).is_some()
+        || unknown::bypassed_volume(view, request.target).is_some()
+    {
         return Err(WaitReason::Consent);
     }
     Ok(())

@@ -1,8 +1,11 @@
 //! After a restore, the marks of the agents show which data a stack has used since the backup.
 
+use mesarch_proto::stack as pb;
 use mesarch_state::{
+    Outcome,
     command::{Inventory, StackChange},
     model::stack::{Phase, WaitReason},
+    outcome::StackError,
 };
 use mesarch_types::data::DataUse;
 
@@ -116,6 +119,29 @@ fn rule_19_the_wait_for_consent_outlasts_the_late_instance_and_the_leader() {
     cluster.change(StackChange::Resume).run(60);
     assert_eq!(cluster.host_of("db"), 0);
     assert_eq!(cluster.needs(StackChange::Resume), NOTHING);
+}
+
+#[test]
+fn rule_19_no_run_starts_on_the_old_data_of_a_service_that_waits_for_consent() {
+    let (mut machines, _) = Machines::with_history("", "");
+    let dump = mounting("a:/data", job("dump", "exit", pb::Job::default()));
+    machines.present.deploy(&[database("a:/data"), dump]).run(60);
+    let backup = machines.present.clone();
+    machines.switch_to("b");
+
+    for run in [StackChange::RunOnce("db".into()), StackChange::RunJob("dump".into())] {
+        // The first request precedes the report of the newer data.
+        let mut cluster = machines.restore(backup.clone(), &[0]);
+        cluster.change(StackChange::Resume).change(run.clone());
+        machines.attach(&mut cluster, 1);
+        assert_eq!(cluster.run(30), NOTHING);
+
+        let refusal = StackError::RunLacksData { stack: SHOP.into(), volume: "b".into() };
+        assert_eq!(cluster.try_change(run.clone()), Outcome::Denied(refusal.into()));
+
+        cluster.change(StackChange::Resume).run(60);
+        cluster.change(run);
+    }
 }
 
 #[test]

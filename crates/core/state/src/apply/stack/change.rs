@@ -82,8 +82,14 @@ impl ApplyContext<'_> {
                 stack.check_is_service(&service)?;
                 stack.start(at, &service);
             }
-            StackChange::RunJob(request) => run = stack.run_job(at, request)?,
-            StackChange::RunOnce(request) => run = stack.run_once(at, request)?,
+            StackChange::RunJob(request) => {
+                self.state.check_run_has_newest_data(&stack, &request.service)?;
+                run = stack.run_job(at, request)?;
+            }
+            StackChange::RunOnce(request) => {
+                self.state.check_run_has_newest_data(&stack, &request.service)?;
+                run = stack.run_once(at, request)?;
+            }
             StackChange::StopRuns(job, number) => stack.stop_runs(at, &job, number, "requested by a user")?,
             StackChange::AssignVolume(volume, location) => {
                 self.assign_volume(&mut stack, volume, location)?

@@ -17,12 +17,13 @@ use mesarch_proto::mesos::v1;
 use mesarch_types::{
     Epoch, cbor,
     data::{DataUse, VolumeId, VolumeKind},
+    text::service_of_one_off,
 };
 use minicbor::{Decode, Encode};
 use prost::Message;
 
 use super::{Risks, ServiceSpec, Stack, volumes_of_task};
-use crate::{machine::State, model::Task};
+use crate::{machine::State, model::Task, outcome::StackError};
 
 /// Size of a stack's record above which it takes no further reports, in bytes.
 const RECORD_BYTES_MAX: usize = 256 << 10;
@@ -127,8 +128,29 @@ impl Stack {
         self.target_specs().any(|(name, spec)| self.continues(name, spec, used))
     }
 
+    /// Returns true if the service `name` may start on outdated data while a use is stranded.
+    pub fn is_held_back_by(&self, name: &str, spec: &ServiceSpec, used: &DataUse) -> bool {
+        if service_of_one_off(name).unwrap_or(name) == used.service() {
+            return true;
+        }
+
+        let template = &spec.template;
+        let Some(waiting) = self.target_spec(used.service()) else {
+            // A service that the stack lacks may be the predecessor of any service with data.
+            return template.writes_data;
+        };
+        // A job would migrate or back up the old data of the waiting service.
+        spec.job.is_some()
+            && template.volumes.keys().any(|source| waiting.template.volumes.contains_key(source))
+    }
+
+    /// Returns a reported use of the service `name` that this definition does not continue.
+    pub fn bypassed_use(&self, name: &str, spec: &ServiceSpec) -> Option<&DataUse> {
+        self.reported_uses().find(|used| used.service() == name && !self.continues(name, spec, used))
+    }
+
     /// Returns true if the service `name` continues a use with this definition.
-    pub fn continues(&self, name: &str, spec: &ServiceSpec, used: &DataUse) -> bool {
+    fn continues(&self, name: &str, spec: &ServiceSpec, used: &DataUse) -> bool {
         let template = &spec.template;
         let is_own = used.service() == name;
         let (VolumeKind::Named(source) | VolumeKind::Path(source)) = used.volume.kind() else {
@@ -159,6 +181,17 @@ impl State {
         uses.extend(stack.reported_uses().cloned());
         uses.retain(|used| !stack.has_successor(used));
         uses
+    }
+
+    /// Refuses a run of a job, or a command of a service, that may get outdated data. A wait would not help:
+    /// a run keeps its definition, even after a deploy of the newest file.
+    pub(crate) fn check_run_has_newest_data(&self, stack: &Stack, name: &str) -> Result<(), StackError> {
+        let Some(spec) = stack.current_spec(name) else { return Ok(()) };
+        let stranded = self.stranded_uses(stack);
+        let blocking = stranded.iter().find(|used| stack.is_held_back_by(name, spec, used));
+        let Some(used) = blocking.or_else(|| stack.bypassed_use(name, spec)) else { return Ok(()) };
+
+        Err(StackError::RunLacksData { stack: stack.name.to_string(), volume: used.volume.to_string() })
     }
 
     /// The reported uses, and those of the tasks without a record. A use may appear twice.
