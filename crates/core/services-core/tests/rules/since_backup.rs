@@ -171,12 +171,15 @@ fn rule_19_a_failed_rollout_pauses_if_the_backup_lacks_a_newer_mount() {
     machines.present.deploy(&newest).run(60);
     machines.mark("db", "c");
 
-    let mut cluster = machines.restore(backup, &[0, 1]);
-    cluster.deploy(&[mounting("a:/logs c:/data", db("mute"))]).run(700);
-    assert_eq!(cluster.phase("db"), Phase::Failed);
+    // The first program never starts, and the second one fails after its start.
+    for program in ["mute", "hang"] {
+        let mut cluster = machines.restore(backup.clone(), &[0, 1]);
+        cluster.deploy(&[mounting("a:/logs c:/data", db(program))]).run(700);
+        assert_eq!(cluster.phase("db"), Phase::Failed, "{program}");
 
-    cluster.deploy(&newest).run(120);
-    assert_eq!(cluster.programs("db"), ["v1"]);
+        cluster.deploy(&newest).run(120);
+        assert_eq!(cluster.programs("db"), ["v1"]);
+    }
 }
 
 #[test]

@@ -511,6 +511,9 @@ impl Stack {
             slot.revision = Some(revision);
         }
 
+        if service.instances.values().any(|instance| instance.has_run && instance.revision == revision) {
+            self.continue_uses(name, revision);
+        }
         if self.services.values().all(|service| service.rollout.failure.is_none()) {
             self.clear_failure();
         }

@@ -101,12 +101,15 @@ impl Stack {
         self.since_backup = Some(SinceBackup { version, starts, unstarted });
     }
 
-    /// Records that an instance runs. The definition of its service protects its data from now on.
+    /// Records that an instance runs. The definition of its service protects its data from now on, unless a
+    /// failure of the rollout would return to a revision without that data.
     pub(crate) fn continue_uses(&mut self, name: &str, revision: u32) {
         let Some(mut record) = self.since_backup.take() else { return };
         record.unstarted.remove(name);
         if let Some(spec) = self.spec(name, revision) {
-            record.settle(|used| self.continues(name, spec, used));
+            let completed = self.services.get(name).and_then(|service| self.spec(name, service.completed?));
+            let fallback = completed.unwrap_or(spec);
+            record.settle(|used| self.continues(name, spec, used) && self.continues(name, fallback, used));
         }
         self.since_backup = Some(record);
     }
