@@ -115,7 +115,7 @@ case_a_member_deploys_the_shop_with_a_private_image_and_owns_its_data() {
   push_private_shop_image
 
   : A member deploys the example as it is.
-  eventually prints 'its data shop.shop_data starts empty on node1' alice stack plan "$shop/compose.yml"
+  eventually prints 'its data shop.shop_data starts empty, probably on node1' alice stack plan "$shop/compose.yml"
   alice stack deploy "$shop/compose.yml" --yes --timeout=3m
   eventually http --data 'a book' http://10.0.0.11:8000
   check_postgres_inherits_no_child

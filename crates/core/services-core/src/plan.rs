@@ -458,9 +458,9 @@ fn data_notes(start: &Simulation, end: &State, stack: &Stack, name: &str, spec: 
         let note = match end.volume(&id).map(|volume| volume.location.agent().map(|agent| end.host_of(agent)))
         {
             Some(Some(host)) if is_new && seeded.iter().any(|name| name == id.as_str()) => {
-                format!("its data {id} starts on {host} as a copy of its folder")
+                format!("its data {id} starts as a copy of its folder, probably on {host}")
             }
-            Some(Some(host)) if is_new => format!("its data {id} starts empty on {host}"),
+            Some(Some(host)) if is_new => format!("its data {id} starts empty, probably on {host}"),
             Some(Some(host)) => format!("its data {id} is on {host}"),
             Some(None) => format!("its data {id} is shared"),
             None if id.kind() == VolumeKind::Slot || usage == VolumeUse::Ephemeral => continue,

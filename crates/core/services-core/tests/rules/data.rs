@@ -307,9 +307,10 @@ fn the_plan_says_where_the_data_is_and_names_silent_agents() {
 
 #[test]
 fn the_plan_says_that_a_folder_fills_a_new_volume() {
-    for (target, expected) in
-        [(Some("/data"), "starts on node0 as a copy of its folder"), (None, "starts empty on node0")]
-    {
+    for (target, expected) in [
+        (Some("/data"), "starts as a copy of its folder, probably on node0"),
+        (None, "starts empty, probably on node0"),
+    ] {
         let mut service = with_volume(db("v1"));
         let source = json!({"type": "SECRET", "secret": {}});
         let file = json!({"mode": "RO", "container_path": "/.seed/data", "source": source});
