@@ -227,10 +227,15 @@ case_the_agent_of_a_teams_container_closes_the_ports_of_all_agents() {
   start_engine 2
   await_engine 2
   tar -c -C root . | import_image 2 box
+  # A task listens at the number of the masters' port, and at one that is published later.
+  allow_agent_network shop
+  deploy alice early <<<"  main: { command: 'busybox httpd -f -p 5050 & $plain 7777', $(on node1) }"
+  for port in 5050 7777; do reaches a1 "10.0.0.11:$port"; done
+
   # Traefik's labels give a container an internal port.
   deploy alice shop <<END
   db: { $server, ports: [8000], labels: ['traefik.http.routers.db.rule=Host(\`db\`)'] }
-  web: { $server, ports: ["8080:8000"] }
+  web: { $server, ports: ["8080:8000", "7777:8000"] }
   direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
 END
   deploy bob blog <<END
@@ -246,7 +251,7 @@ END
   for caller in blog_near blog_far; do
     for address in 10.0.0.1 10.0.0.11:8080 10.0.0.11:31900; do reaches $caller $address; done
     check "$caller reaches the API of an agent" mesarch exec --no-stdin $caller.1 -- busybox nc -w 10 10.0.0.11 5051 -e true
-    for port in "$db" 9000; do check "$caller misses the port $port" misses $caller "10.0.0.11:$port"; done
+    for port in "$db" 9000 5050 7777; do check "$caller misses the port $port" misses $caller "10.0.0.11:$port"; done
   done
   check 'blog_near misses the other addresses of its agent' misses blog_near 203.0.113.11:9000
 }

@@ -79,6 +79,11 @@ impl ClusterPorts {
         }
         Self { open: routes.open_ports.clone(), forwarded }
     }
+
+    /// All ports that the containers of teams may send to.
+    fn iter(&self) -> impl Iterator<Item = OpenPort> {
+        self.open.iter().chain(self.forwarded.iter().copied())
+    }
 }
 
 /// A rule with the name of its chain.
@@ -91,8 +96,8 @@ pub(super) fn script(settings: &RuleSettings, workload: &Workload) -> String {
     let table = settings.table_name();
     let mut fixed = include_str!("table.nft").to_owned();
     let mut rules = rules(settings, workload);
-    let mut elements = Vec::new();
-    // Other agents need not replace their rules when the cluster changes.
+    let mut elements = local_elements(settings, workload);
+    // Other agents need not replace their rules when an agent joins or leaves.
     if workload.runs.iter().any(|run| run.is_of_team && run.has_own_network) {
         rules.extend(container_rules(settings, workload));
         elements.extend(workload.cluster.iter().flat_map(agent_elements));
@@ -203,7 +208,19 @@ fn container_rules(settings: &RuleSettings, workload: &Workload) -> Vec<Rule> {
     rules
 }
 
-/// Fills the sets of `table.nft`.
+/// Fills the sets of `table.nft` that describe this agent.
+fn local_elements(settings: &RuleSettings, workload: &Workload) -> Vec<Element> {
+    let mut elements = Vec::new();
+    for port in workload.cluster.iter().flat_map(ClusterPorts::iter) {
+        if port.address.is_none_or(|address| address == settings.addresses.cluster) {
+            let protocol = if port.is_udp { "udp" } else { "tcp" };
+            elements.push(("open_here", format!("{protocol} . {}", port.number)));
+        }
+    }
+    elements
+}
+
+/// Fills the sets of `table.nft` that describe all agents.
 fn agent_elements(cluster: &ClusterPorts) -> Vec<Element> {
     let mut elements = Vec::new();
     for address in cluster.open.agent_addresses() {
@@ -211,7 +228,7 @@ fn agent_elements(cluster: &ClusterPorts) -> Vec<Element> {
         elements.push((set, address.to_string()));
     }
 
-    for OpenPort { address, number, is_udp } in cluster.open.iter().chain(cluster.forwarded.iter().copied()) {
+    for OpenPort { address, number, is_udp } in cluster.iter() {
         let protocol = if is_udp { "udp" } else { "tcp" };
         elements.push(match address {
             None => ("open", format!("{protocol} . {number}")),
@@ -317,6 +334,20 @@ mod tests {
             "open_ip: 192.0.2.1 . tcp . 81",
         ];
         assert_eq!(lines(agent_elements(&ClusterPorts::of(&routes))), expected);
+    }
+
+    #[test]
+    fn an_agent_without_containers_knows_the_numbers_that_are_open_at_its_address() {
+        let port = |address: &str, number| OpenPort { address: address.parse().ok(), number, is_udp: false };
+        let mut open = OpenPorts::default();
+        open.set(&[port("", 5050), port("10.0.0.2", 82)].into());
+        let cluster = ClusterPorts { open, forwarded: [port("", 80), port("10.0.0.1", 81)].into() };
+        let workload = Workload { cluster: Some(cluster), ..workload(vec![run("www", true, false)]) };
+
+        let script = script(&RuleSettings { addresses: addresses(), ..RuleSettings::default() }, &workload);
+        for (number, is_open) in [(5050, true), (80, true), (81, true), (82, false)] {
+            assert_eq!(script.contains(&format!("open_here {{ tcp . {number} }}")), is_open, "{number}");
+        }
     }
 
     #[test]
