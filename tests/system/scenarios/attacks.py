@@ -1,4 +1,4 @@
-"""The attacks of isolation.sh that need more than busybox: attacks.py NAME ADDRESS PORT [ARGUMENT]..."""
+"""The attacks and probes of isolation.sh that need more than busybox: attacks.py NAME ADDRESS PORT [ARGUMENT]..."""
 
 import socket
 import struct
@@ -24,6 +24,23 @@ def burst(address):
         with socket.socket() as client:
             client.setblocking(False)
             client.connect_ex(address)
+
+
+def echo(address):
+    """Returns each datagram to its sender."""
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.bind(address)
+        while True:
+            server.sendto(*server.recvfrom(100))
+
+
+def ask(address):
+    """Sends a datagram, and fails without a reply from the same address."""
+    with socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.settimeout(10)
+        client.connect(address)
+        client.send(b"hello")
+        client.recv(100)
 
 
 globals()[sys.argv[1]]((sys.argv[2], int(sys.argv[3])), *sys.argv[4:])

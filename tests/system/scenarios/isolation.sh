@@ -236,7 +236,7 @@ case_the_agent_of_a_teams_container_closes_the_ports_of_all_agents() {
   deploy alice shop <<END
   db: { $server, ports: [8000], labels: ['traefik.http.routers.db.rule=Host(\`db\`)'] }
   web: { $server, ports: ["8080:8000", "7777:8000"] }
-  direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }] }
+  direct: { $server, ports: [{ target: 8000, published: 31900, mode: host }, "5300:8000/udp"] }
 END
   deploy bob blog <<END
   near: { $idle }
@@ -254,6 +254,12 @@ END
     for port in "$db" 9000 5050 7777; do check "$caller misses the port $port" misses $caller "10.0.0.11:$port"; done
   done
   check 'blog_near misses the other addresses of its agent' misses blog_near 203.0.113.11:9000
+
+  : A published UDP port replies to the containers of its own agent.
+  for service in direct web near; do ip netns attach $service "$(inspect $service '{{.State.Pid}}')"; done
+  spawn echo direct "${attack[@]}" echo 0.0.0.0 8000
+  eventually at prometheus "${attack[@]}" ask 10.0.0.11 5300
+  for caller in web near; do check "$caller gets a reply over UDP" at $caller "${attack[@]}" ask 10.0.0.11 5300; done
 }
 
 case_a_team_needs_a_permission_for_the_network_of_the_agent() {

@@ -4,7 +4,7 @@
 //! A run that needs rules has a [`RunNetwork`], and starts only when the rules cover it. The rules are one
 //! nftables table, which exists while there are such runs and outlasts the agent's process. It is replaced as
 //! a whole when it differs from what the agent has installed, for example after a firewall has deleted all
-//! rules. It only refuses packets, so it never opens what a firewall has closed.
+//! rules. A firewall's own tables still see each packet, and can refuse it.
 
 mod run_network;
 mod table;

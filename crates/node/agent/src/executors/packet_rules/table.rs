@@ -217,6 +217,12 @@ fn local_elements(settings: &RuleSettings, workload: &Workload) -> Vec<Element> 
             elements.push(("open_here", format!("{protocol} . {}", port.number)));
         }
     }
+
+    for port in workload.runs.iter().filter(|run| run.has_own_network).flat_map(|run| &run.ports) {
+        if port.is_udp && port.bound_to(&settings.addresses).is_unspecified() {
+            elements.push(("proxied_udp", port.number.to_string()));
+        }
+    }
     elements
 }
 
@@ -348,6 +354,19 @@ mod tests {
         for (number, is_open) in [(5050, true), (80, true), (81, true), (82, false)] {
             assert_eq!(script.contains(&format!("open_here {{ tcp . {number} }}")), is_open, "{number}");
         }
+    }
+
+    #[test]
+    fn datagrams_are_redirected_only_if_docker_listens_at_all_addresses() {
+        let settings = RuleSettings { addresses: addresses(), ..RuleSettings::default() };
+        let of = |address: &str, has_own_network| {
+            let ports = vec![HostPort { number: 53, is_udp: true, address: address.parse().ok() }];
+            let runs = vec![RunNetwork { ports, ..run("shop", true, has_own_network) }];
+            lines(local_elements(&settings, &workload(runs)))
+        };
+        assert_eq!(of("0.0.0.0", true), ["proxied_udp: 53"]);
+        assert!(of("0.0.0.0", false).is_empty());
+        assert!(of("10.0.0.1", true).is_empty() && of("", true).is_empty());
     }
 
     #[test]
