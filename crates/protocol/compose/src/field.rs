@@ -55,6 +55,14 @@ impl<'a> Mapping<'a> {
 impl Drop for Mapping<'_> {
     fn drop(&mut self) {
         for (key, field) in &self.entries {
+            // Messages and the manual name fields by such paths, so users copy them.
+            if key.starts_with("x-mesarch.") {
+                let opening = key.replace('.', ": { ");
+                let closing = " }".repeat(key.matches('.').count());
+                field.error(format!("the dots stand for nested keys; write `{opening}: …{closing}`"));
+                continue;
+            }
+
             let is_extension = key.starts_with("x-") && *key != "x-mesarch";
             if is_extension || self.known.iter().any(|known| known == key) {
                 continue;

@@ -212,6 +212,9 @@ fn invalid_fields_of_containers_are_refused() {
         x-mesarch: { check: { tcp: true } } => needs `port`
         x-mesarch: { check: { port: 1 } } => either
         x-mesarch: { check: { port: 1, http: up } } => begins with /
+        x-mesarch.discovery: true => write `x-mesarch: { discovery: … }`
+        x-mesarch.check.tcp: true => write `x-mesarch: { check: { tcp: … } }`
+        deploy: { x-mesarch.deadline: 1s } => nested keys
         x-mesarch: { time_zone: UTC } => needs `schedule`
         x-mesarch: { timeout: 1s } => only a job
         x-mesarch: { schedule: x, start_within: 8d } => 7 days
