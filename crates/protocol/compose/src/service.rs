@@ -180,7 +180,11 @@ const EXTENSION: &[Row] = &[
     Row::read("replace_unhealthy_after", |field, draft| {
         draft.service.replace_unhealthy_after_ms = field.duration_or_never_ms();
     }),
-    Row::refused("runtime", "images run in Docker; for the agent's network, set `network_mode: host`"),
+    Row::refused(
+        "runtime",
+        "images run in Docker, so remove this field; `network_mode: host` gives them the agent's network, but \
+         needs the permission run_privileged_containers",
+    ),
     Row::read("schedule", |field, draft| draft.job.schedule = field.text().unwrap_or_default()),
     Row::elsewhere("secret_env"),
     Row::read("shutdown_delay", |field, draft| draft.service.shutdown_delay_ms = field.duration_ms()),

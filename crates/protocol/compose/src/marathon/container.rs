@@ -25,7 +25,14 @@ impl<'a> App<'a, '_> {
             return;
         }
 
-        self.service["network_mode"] = (!self.is_on_bridge).then_some("host").into();
+        if !self.is_on_bridge {
+            self.service["network_mode"] = "host".into();
+            container.field.note(
+                "gets `network_mode: host`, which needs the permission run_privileged_containers, also in a team \
+                 with --agent-network; to avoid that, remove it, and name the program's ports in `ports`",
+            );
+        }
+
         let privileged = docker.take("privileged");
         let parameters = docker.take("parameters");
         if is_mesos {

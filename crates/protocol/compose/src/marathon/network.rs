@@ -9,6 +9,7 @@
 
 use std::ops::RangeInclusive;
 
+use mesarch_types::check_label_keys;
 use serde_json::{Value, json};
 
 use super::app::App;
@@ -169,7 +170,10 @@ impl<'a> App<'a, '_> {
                 _ if key.starts_with("traefik.") && !is_routing_label => {
                     field.dropped("write `traefik.enable`, a `traefik.http.routers` rule and a `traefik.http.services` port");
                 }
-                _ => self.service["deploy"]["labels"][*key] = value.into(),
+                _ => match check_label_keys(std::iter::once(*key)) {
+                    Ok(()) => self.service["deploy"]["labels"][*key] = value.into(),
+                    Err(error) => field.dropped(error),
+                },
             }
         }
         // The first entries keep the numbers of $PORT0, $PORT1, ….

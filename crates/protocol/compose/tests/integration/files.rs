@@ -219,7 +219,7 @@ fn invalid_fields_of_containers_are_refused() {
         x-mesarch: { timeout: 1s } => only a job
         x-mesarch: { schedule: x, start_within: 8d } => 7 days
         x-mesarch: { schedule: x }, restart: always => a job ends
-        x-mesarch: { runtime: runc } => images run in Docker
+        x-mesarch: { runtime: runc } => needs the permission run_privileged_containers
         x-mesarch: { replace_after: false } => never, or a duration
         x-mesarch: { replace_after: 367d } => 366 days
         restart: often => expected no

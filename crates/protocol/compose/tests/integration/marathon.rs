@@ -219,6 +219,9 @@ fn losses_are_named() {
     let table = r#"
         "colour": 1 => /a: colour: dropped
         "container": {"type": "MESOS", IMAGE} => /a: container.type: the service runs in Docker
+        "container": {"type": "MESOS", IMAGE} => /a: container: gets `network_mode: host`
+        "container": {"type": "DOCKER", IMAGE} => needs the permission run_privileged_containers
+        "labels": {"mesarch.x": "1"} => /a: labels.mesarch.x: dropped
         "container": {"docker": {"image": "i", "colour": 1}} => /a: container.docker.colour: dropped
         "healthChecks": [{"colour": 1}] => /a: healthChecks[0].colour: dropped
         "healthChecks": [{}, {}] => /a: healthChecks[1]: dropped
