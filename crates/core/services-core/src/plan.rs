@@ -29,7 +29,7 @@ use crate::{
     routes::ExternalNetworks,
     schedule::next_run,
     simulation::Simulation,
-    template::{is_memory_limited, template_task},
+    template::{has_own_network, is_memory_limited, template_task},
     traefik, unknown,
     user_namespaces::UserNamespaces,
 };
@@ -118,7 +118,12 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         consents: Vec::new(),
         inputs: Vec::new(),
         kept_images: kept_images(&changed),
-        warnings: [limits_from_quota(&start.state, &changed), udp_warnings(&changed)].concat(),
+        warnings: [
+            limits_from_quota(&start.state, &changed),
+            udp_warnings(&changed),
+            name_warnings(&changed),
+        ]
+        .concat(),
     }
 }
 
@@ -136,6 +141,27 @@ fn limits_from_quota(state: &State, stack: &Stack) -> Vec<String> {
         }
     }
     by_limit.into_iter().map(|(limit, names)| format!("{}: {limit}", names.join(", "))).collect()
+}
+
+/// Warns of services that get no names, but probably call another service.
+fn name_warnings(stack: &Stack) -> Vec<String> {
+    let is_callable = |name: &str| stack.target_spec(name).is_some_and(|spec| spec.job.is_none());
+
+    let mut warnings = Vec::new();
+    for (name, _) in stack.services.iter().filter(|(_, service)| service.one_off.is_none()) {
+        let Some(spec) = stack.target_spec(name) else { continue };
+        let targets: Vec<_> = spec.depends_on.keys().filter(|target| is_callable(target)).collect();
+        if targets.is_empty() || has_own_network(&template_task(&spec.template)) {
+            continue;
+        }
+
+        warnings.push(format!(
+            "{name}: does not reach {} by name, and such a name may resolve to a host outside of the cluster; \
+             only Docker containers on the bridge get names, so run it as one, or call a published port",
+            first_few(targets)
+        ));
+    }
+    warnings
 }
 
 /// Warns of UDP ports that are meant for other services. Their senders would get no error.

@@ -124,6 +124,22 @@ fn a_plan_warns_of_udp_ports_that_are_not_published() {
 }
 
 #[test]
+fn a_plan_warns_of_a_dependency_that_a_service_cannot_call_by_name() {
+    for (mut caller, target, warns) in [
+        (service("app", "run", 1), container("db", 1), true),
+        (service("app", "run", 1), job("db", "exit", pb::Job::default()), false),
+        (container("app", 1), service("db", "run", 1), false),
+    ] {
+        let condition = if target.job.is_some() { pb::Condition::Completed } else { pb::Condition::Started };
+        caller.depends_on.insert("db".to_owned(), condition.into());
+        let cluster = Cluster::with(&[caller, target]);
+
+        let text = plan(None, cluster.simulation.clone(), SHOP).warnings.concat();
+        assert_eq!(text.contains("app: does not reach db by name"), warns, "{text}");
+    }
+}
+
+#[test]
 fn an_agent_gets_only_the_routes_that_it_needs() {
     for (services, expected) in [
         (vec![web("run")], ["", "", ""]),
