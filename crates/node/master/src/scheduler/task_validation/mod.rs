@@ -263,7 +263,13 @@ fn validate_agent(info: &v1::TaskInfo, context: &Context) -> Rule {
 fn validate_labels(info: &v1::TaskInfo) -> Rule {
     let of_executor = info.executor.iter().flat_map(|executor| &executor.labels);
     let labels = info.labels.iter().chain(of_executor).flat_map(|labels| &labels.labels);
-    check_label_keys(labels.map(|label| label.key.as_str()))
+    check_label_keys(labels.map(|label| label.key.as_str()))?;
+
+    // Agents mark their containers with Docker labels that have the same prefix.
+    let of_executor = info.executor.iter().flat_map(|executor| &executor.container);
+    let dockers = info.container.iter().chain(of_executor).flat_map(|container| &container.docker);
+    let labels = dockers.flat_map(|docker| &docker.parameters).filter(|parameter| parameter.key == "label");
+    check_label_keys(labels.map(|label| label.value.split('=').next().unwrap_or_default()))
 }
 
 fn validate_kill_policy(policy: Option<&v1::KillPolicy>) -> Rule {

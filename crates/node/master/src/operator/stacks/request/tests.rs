@@ -456,6 +456,16 @@ fn a_refusal_names_every_service() {
 fn a_template_cannot_name_data_in_its_labels() {
     let labels = json!({"labels": {"labels": [{"key": "mesarch.data.local", "value": "blog_db@1f0c9a27"}]}});
     Cluster::new().expect(&Permissions::all(), "a", deploy("", labels), "reserved prefix");
+
+    let parameters = json!([{"key": "label", "value": "mesarch.data.agent=forged"}]);
+    let docker = json!({"image": "db", "network": "BRIDGE", "parameters": parameters});
+    let task = json!({"container": {"type": "DOCKER", "docker": docker}});
+    Cluster::new().expect(
+        &Permissions::all(),
+        "a",
+        deploy("", task),
+        "'mesarch.data.agent' has the reserved",
+    );
 }
 
 #[test]
