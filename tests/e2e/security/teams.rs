@@ -228,6 +228,24 @@ async fn administration() -> Result<()> {
     Ok(())
 }
 
+async fn trust_messages() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    for (flag, expected) in [
+        ("--agent-network", "reach the ports of other teams"),
+        ("--agent-network=false", "running tasks stay"),
+    ] {
+        let ended = run_as(&cluster, None, &["team", "add", "shop", flag]).await?;
+        ensure!(ended.status == 0 && ended.err.contains(expected), "{flag}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn team_add_explains_the_permission_for_the_agents_network() {
+    trust_messages().await.unwrap();
+}
+
 async fn removed_names() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let file = cluster.dir().join("credentials");

@@ -157,6 +157,18 @@ async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec
         eprint(&format!("warning: {warning}"));
     }
 
+    match team.may_use_agent_network {
+        Some(true) => eprint(&format!(
+            "{name} is now trusted with the agent's network: its tasks there reach the ports of other teams \
+             and those on loopback, and can take any port while its owner restarts"
+        )),
+        Some(false) => eprint(&format!(
+            "{name} may not launch or deploy work on the agent's network; its running tasks stay, and its \
+             deployed stacks still start instances there, so stop that work too"
+        )),
+        None => {}
+    }
+
     if !limits.is_empty() || !guarantees.is_empty() {
         super::quota::warn_of_unknown(target, &limits).await;
         let quota = RoleQuota { role: name.clone(), limits, guarantees, consumed: Vec::new() };
