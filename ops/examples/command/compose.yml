@@ -1,4 +1,5 @@
 # A web server without Docker, at port 8080 of every agent. It needs Python on the agents, and works in `mesarch dev`.
+# A team needs `mesarch team add TEAM --agent-network --publish` for it.
 #
 #   mesarch stack deploy ops/examples/command/compose.yml
 #   curl http://127.0.0.1:8080
