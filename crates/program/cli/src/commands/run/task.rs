@@ -61,7 +61,7 @@ pub(super) struct TaskArguments {
     volume: Vec<Volume>,
     /// Port of the agent, a number or `any`, in $PORT0, $PORT1, …; may be repeated. With Docker, `any:80`
     /// leads to port 80 of the container. With --detach, a number is published to everybody, and `any` is
-    /// open only to the cluster's networks. Teams do not reach such a port of a container, not even their own
+    /// open only to the cluster's networks. The containers of teams do not reach such a port
     #[arg(long, short, value_name = "PORT[:CONTAINER]")]
     pub(super) port: Vec<Port>,
     /// Run the command in a container with this Docker image
