@@ -247,12 +247,21 @@ async fn a_one_way_firewall_is_known_with_and_without_a_leader() {
     let mut cluster = Cluster::start_wired(3, slow_timers).await;
     let (leader, _) = settled(&cluster).await;
     let [refused, other] = others(leader);
+
+    // A new node reports each voter as unreached until its first answer. That report looks like the
+    // firewall's, but is withdrawn.
+    for observer in [refused, leader] {
+        let handle = cluster.handle(observer);
+        until(|| (handle.vitals().len() == 3 && handle.blocked_paths().is_empty()).then_some(())).await;
+    }
+
     cluster.refuse_from(refused, leader).await;
     cluster.refuse_from(refused, other).await;
     knows_blocked(&cluster, leader, refused, &[leader, other], Blockage::All).await;
     let refusal =
         MembershipRefusal::BlockedPath { node: NodeId(other), from: NodeId(refused), to: NodeId(leader) };
     assert_eq!(cluster.handle(leader).remove(NodeId(other)).await, Err(refusal.into()));
+
     cluster.halt(leader).await;
     knows_blocked(&cluster, refused, refused, &[other], Blockage::All).await;
     until(|| cluster.handle(refused).vitals().remove(&NodeId(other))).await;
