@@ -150,6 +150,10 @@ pub(crate) struct Meta {
     /// See [`State::last_excused_return`].
     #[n(15)]
     pub(crate) last_excused_return: Option<Millis>,
+    /// A log position above the launches of all stacks in the restored backup, also of removed ones, and not
+    /// above those of the stacks that it lacks. `None` before a restore.
+    #[n(16)]
+    pub(crate) backup_version: Option<Epoch>,
 }
 
 /// The result of applying one command.

@@ -87,6 +87,57 @@ fn rule_19_only_the_last_start_since_the_backup_needs_consent() {
 }
 
 #[test]
+fn rule_19_the_reports_protect_a_stack_that_the_backup_lacks() {
+    let (machines, backup) = Machines::with_history("", "a b");
+    let outdated = [database("a:/data")];
+    let mut cluster = machines.restore(backup.clone(), &[0, 1]);
+    assert_eq!(cluster.deploy_needs(&outdated), ["data:b"]);
+    assert_eq!(cluster.deploy_needs(&[database("b:/data")]), NOTHING);
+    assert_eq!(cluster.deploy(&outdated).deploy_needs(&outdated), NOTHING);
+
+    let mut early = machines.restore(backup, &[0]);
+    early.deploy(&outdated);
+    machines.attach(&mut early, 1);
+    assert_eq!(early.run(60), NOTHING);
+    assert_eq!(early.waits("db"), [WaitReason::Consent]);
+}
+
+#[test]
+fn rule_19_the_reports_outlast_a_removal_and_the_next_deploy() {
+    let (machines, backup) = Machines::with_history("a", "b");
+    for is_late in [false, true] {
+        let heard: &[usize] = if is_late { &[0] } else { &[0, 1] };
+        let mut cluster = machines.restore(backup.clone(), heard);
+        cluster.change(StackChange::Remove);
+        if is_late {
+            machines.attach(&mut cluster, 1);
+        }
+        cluster.run(60);
+
+        assert_eq!(cluster.deploy_needs(&[database("a:/data")]), ["data:b"]);
+        cluster.deploy(&[database("b:/data")]);
+        assert_eq!(cluster.deploy_needs(&[database("a:/data")]), ["data:b"]);
+    }
+}
+
+#[test]
+fn rule_19_only_newer_reports_supersede_a_removal_in_the_backup() {
+    for (after, newest, expected) in [("", "", ""), ("b", "b:/data", "data:b")] {
+        let (mut machines, _) = Machines::with_history("a", "");
+        if after.is_empty() {
+            machines.present.deploy(&[database("")]).run(60);
+        }
+        machines.present.change(StackChange::Remove).run(60);
+        let backup = machines.present.clone();
+        machines.switch_to(after);
+
+        let cluster = machines.restore(backup, &[0, 1]);
+        assert_eq!(cluster.deploy_needs(&[database(newest)]), NOTHING);
+        assert_eq!(cluster.deploy_needs(&[database("c:/data")]).join(" "), expected);
+    }
+}
+
+#[test]
 fn rule_19_the_newest_file_continues_the_data_of_an_ended_instance() {
     let (machines, backup) = Machines::with_history("a", "b");
     let mut cluster = machines.restore(backup, &[0, 1]);

@@ -41,7 +41,9 @@ impl ApplyContext<'_> {
     fn try_change_stack(&mut self, c: ChangeStack) -> Result<Receipt, StackError> {
         let mut stack = match (self.state.stack(&c.stack), &c.change) {
             (None, StackChange::Create { framework, revision, is_detached_run }) => {
-                let stack = self.new_stack(&c.framework, framework, &revision.author, *is_detached_run)?;
+                let mut stack =
+                    self.new_stack(&c.framework, framework, &revision.author, *is_detached_run)?;
+                self.state.inherit_data(&mut stack);
                 self.remove_old_run_stacks(&stack.creator, &stack.role);
                 stack
             }
@@ -470,6 +472,8 @@ impl State {
 
         let at = CommandStamp { wall: self.meta.wall, ..CommandStamp::default() };
         let has_unheard_agent = self.unheard_agent().is_some();
+        self.expect_reports_of_absent_stacks(has_unheard_agent);
+
         let names: Vec<_> = self.stacks.keys().cloned().collect();
         for name in names {
             let Some(stack) =

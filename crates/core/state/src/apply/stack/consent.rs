@@ -6,12 +6,12 @@ use std::{
 };
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{cbor, data::DataUse};
+use mesarch_types::{Role, cbor, data::DataUse};
 
 use crate::{
     apply_context::ApplyContext,
     change::Change,
-    model::stack::{Consent, Risks, Stack},
+    model::stack::{Consent, RemovedStack, Risks, Stack},
     outcome::StackError,
 };
 
@@ -65,37 +65,62 @@ impl ApplyContext<'_> {
     pub(crate) fn record_uses_since_backup(&mut self, uses: Vec<DataUse>) {
         let mut by_stack = BTreeMap::<_, Vec<_>>::new();
         for used in uses {
-            if let Some(stack) = self.state.stack(&used.stack)
-                && stack.role.as_str() == used.role
-            {
-                by_stack.entry(stack.name.clone()).or_default().push(used);
-            }
+            let Ok(role) = Role::parse(&used.role) else { continue };
+            by_stack.entry((used.stack.clone(), role)).or_default().push(used);
         }
 
         let version = self.epoch();
-        for (name, uses) in by_stack {
-            let Some(stack) = self.state.stacks.get_mut(&name).map(Arc::make_mut) else { continue };
-            let Some(record) = &mut stack.since_backup else { continue };
-            if record.add(uses) {
-                stack.version = version;
-                self.change(Change::Stack(name));
+        let mut has_grown = false;
+        for ((name, role), uses) in by_stack {
+            if let Some(stack) = self.state.stacks.get_mut(name.as_str()).map(Arc::make_mut)
+                && stack.role == role
+                && !stack.is_removing
+            {
+                if stack.since_backup.as_mut().is_some_and(|reports| reports.add(uses)) {
+                    stack.version = version;
+                    self.change(Change::Stack(name.into()));
+                }
+            } else {
+                has_grown |= self.record_uses_of_absent_stack(name, role, uses);
             }
         }
+        if has_grown {
+            self.prune_removed_stacks();
+        }
+    }
+
+    /// Keeps a report for the next stack with this name and role. Returns true if any of it was new.
+    fn record_uses_of_absent_stack(&mut self, name: String, role: Role, uses: Vec<DataUse>) -> bool {
+        if let Some(index) = self.state.removed_stacks.iter().position(|removed| removed.is_of(&name, &role))
+        {
+            let removed = &mut self.state.removed_stacks[index];
+            return removed.since_backup.as_mut().is_some_and(|reports| reports.add(uses));
+        }
+
+        let Some(mut reports) = self.state.empty_reports() else { return false };
+        let is_new = reports.add(uses);
+        if is_new {
+            self.state.removed_stacks.push_back(RemovedStack::from_reports(name, role, reports));
+        }
+        is_new
     }
 
     /// Begins the removal of a stack, and records its uses of data for the next stack with its name.
     pub(super) fn begin_removal(&mut self, stack: &mut Stack) {
         if let Some(removed) = self.state.record_of_removal(stack) {
-            let records = &mut self.state.removed_stacks;
-            records.push_back(removed);
-
-            let mut bytes: usize = records.iter().map(cbor::encoded_len).sum();
-            while bytes > REMOVED_BYTES_KEPT
-                && let Some(oldest) = records.pop_front()
-            {
-                bytes -= cbor::encoded_len(&oldest);
-            }
+            self.state.removed_stacks.push_back(removed);
+            self.prune_removed_stacks();
         }
         stack.is_removing = true;
+    }
+
+    fn prune_removed_stacks(&mut self) {
+        let records = &mut self.state.removed_stacks;
+        let mut bytes: usize = records.iter().map(cbor::encoded_len).sum();
+        while bytes > REMOVED_BYTES_KEPT
+            && let Some(oldest) = records.pop_front()
+        {
+            bytes -= cbor::encoded_len(&oldest);
+        }
     }
 }

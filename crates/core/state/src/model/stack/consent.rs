@@ -19,7 +19,7 @@ use mesarch_types::{
 };
 
 use super::{
-    Location, Pause, Phase, RemovedStack, Service, ServiceSpec, Stack, VolumeUse,
+    Location, Pause, Phase, RemovedStack, Service, ServiceSpec, SinceBackup, Stack, VolumeUse,
     removed::{FormerUse, MountPoints},
 };
 use crate::{machine::State, model::Task};
@@ -269,7 +269,7 @@ impl State {
         self.newly_shared_data(Some(stack), &after).into_values().next()
     }
 
-    /// Returns the record that a stack leaves at its removal; `None` if it uses no existing data.
+    /// Returns the record that a stack leaves at its removal; `None` if the next stack needs none.
     pub(crate) fn record_of_removal(&self, stack: &Stack) -> Option<RemovedStack> {
         let superseded = self.superseded_services(stack);
         let existing = self
@@ -289,13 +289,21 @@ impl State {
             .collect();
         uses.extend(self.former_uses_since_backup(stack));
 
-        if uses.is_empty() || stack.is_detached_run || stack.is_removing {
+        let since_backup = stack.since_backup.as_ref().map(SinceBackup::at_removal);
+        let is_empty = uses.is_empty() && since_backup == self.empty_reports();
+        if is_empty || stack.is_detached_run || stack.is_removing {
             return None;
         }
 
         let mut mount_points = stack.mount_points();
         mount_points.retain(|name, _| uses.iter().any(|former| former.service == *name));
-        Some(RemovedStack { name: stack.name.to_string(), role: stack.role.clone(), uses, mount_points })
+        Some(RemovedStack {
+            name: stack.name.to_string(),
+            role: stack.role.clone(),
+            uses,
+            mount_points,
+            since_backup,
+        })
     }
 
     /// The named volumes and host paths of the instances that a restored backup lacks.
@@ -323,6 +331,19 @@ impl State {
             });
         }
         uses
+    }
+
+    /// Gives a new stack the facts about its data that must outlast the record of its predecessor.
+    pub(crate) fn inherit_data(&self, stack: &mut Stack) {
+        if stack.is_detached_run {
+            return;
+        }
+
+        if let Some(removed) = self.removed_predecessor(stack) {
+            stack.since_backup.clone_from(&removed.since_backup);
+        } else {
+            stack.since_backup = self.empty_reports();
+        }
     }
 
     fn removed_predecessor(&self, stack: &Stack) -> Option<&RemovedStack> {

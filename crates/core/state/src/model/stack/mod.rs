@@ -121,7 +121,7 @@ pub struct Stack {
     /// The volumes whose survey has no result yet, each with an agent that could not look.
     #[cbor(n(18), default, skip_if = "cbor::is_default")]
     pub unanswered: BTreeMap<VolumeId, AgentId>,
-    /// `None` unless the stack comes from a backup.
+    /// `None` before the first restore, and for a detached run that is newer than the last one.
     #[n(19)]
     pub since_backup: Option<SinceBackup>,
 }

@@ -1,18 +1,19 @@
 //! The uses of data in removed stacks. The rule of consent compares the next deploy with them, so that a
-//! removal and a deploy need the same consents as the deploy alone.
+//! removal and a deploy need the same consents as the deploy alone. A stack that a restored backup lacks
+//! counts as removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_types::{Role, data::VolumeId};
+use mesarch_types::{Epoch, Role, data::VolumeId};
 use minicbor::{Decode, Encode};
 
-use super::Stack;
+use super::{SinceBackup, Stack};
 
 /// The container paths of the mounts and anonymous volumes, by service.
 pub(super) type MountPoints = BTreeMap<String, BTreeSet<String>>;
 
 /// A removed stack that has left data.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
 pub(crate) struct RemovedStack {
     #[n(0)]
     pub(super) name: String,
@@ -22,6 +23,9 @@ pub(crate) struct RemovedStack {
     pub(super) uses: Vec<FormerUse>,
     #[n(3)]
     pub(super) mount_points: MountPoints,
+    /// `None` before a restore.
+    #[n(4)]
+    pub(crate) since_backup: Option<SinceBackup>,
 }
 
 /// The stored form of `Use` in `consent.rs`, which explains the fields.
@@ -44,12 +48,31 @@ pub(super) struct FormerUse {
 }
 
 impl RemovedStack {
+    /// Returns the record of a stack that only the agents remember.
+    pub(crate) fn from_reports(name: String, role: Role, reports: SinceBackup) -> Self {
+        Self { name, role, uses: Vec::new(), mount_points: MountPoints::new(), since_backup: Some(reports) }
+    }
+
+    pub(crate) fn is_of(&self, name: &str, role: &Role) -> bool {
+        self.name == name && self.role == *role
+    }
+
     pub(crate) fn precedes(&self, stack: &Stack) -> bool {
-        *self.name == *stack.name && self.role == stack.role
+        self.is_of(&stack.name, &stack.role)
+    }
+
+    /// Prepares the record in a backup for the reports. The stack may have been deployed again.
+    pub(super) fn expect_reports(&mut self, version: Epoch, awaits_reports: bool) {
+        let services = self.uses.iter().map(|former| former.service.clone()).collect();
+        let earlier = self.since_backup.take();
+        self.since_backup = Some(SinceBackup::at_restore(earlier, version, services, awaits_reports));
     }
 
     /// Drops the uses of a deleted volume.
     pub(crate) fn forget(&mut self, id: &VolumeId) {
         self.uses.retain(|former| former.id != *id);
+        if let Some(reports) = &mut self.since_backup {
+            reports.settle(|used| used.volume == *id);
+        }
     }
 }

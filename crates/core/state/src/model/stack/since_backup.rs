@@ -6,6 +6,9 @@
 //! outlasts the instance, and arrives in the log entry that ends the wait for its agent. Only the last start
 //! of a slot counts, because the lost masters have asked for the consent to the changes before it.
 //!
+//! The reports belong to a name and a role. While no stack has these, a `RemovedStack` keeps the reports for
+//! the next one. So they count in every order of reports, removals and deploys.
+//!
 //! Tasks without a record add their own mounts, because they may be about to start.
 
 use std::{
@@ -53,6 +56,30 @@ struct LastStart {
 }
 
 impl SinceBackup {
+    /// Returns the record for a restore of this version and these services. `awaits_reports` is true if the
+    /// backup was made before all agents had answered after an earlier restore.
+    pub(super) fn at_restore(
+        earlier: Option<Self>,
+        version: Epoch,
+        unstarted: BTreeSet<String>,
+        awaits_reports: bool,
+    ) -> Self {
+        let version = match &earlier {
+            Some(earlier) if awaits_reports => earlier.version,
+            _ => version,
+        };
+
+        let mut starts = earlier.unwrap_or_default().starts;
+        starts.retain(|_, last| last.version >= version || !last.uses.is_empty());
+        Self { version, starts, unstarted }
+    }
+
+    /// Returns the record for a removal. No report supersedes the uses that a removal records, because those
+    /// of running tasks may be newer.
+    pub(super) fn at_removal(&self) -> Self {
+        Self { unstarted: BTreeSet::new(), ..self.clone() }
+    }
+
     /// Adds the report of one agent. Returns true if any of it was new.
     pub(crate) fn add(&mut self, uses: Vec<DataUse>) -> bool {
         let mut bytes = cbor::encoded_len(&*self);
@@ -78,7 +105,7 @@ impl SinceBackup {
     }
 
     /// Drops the uses that need no more protection.
-    fn settle(&mut self, is_settled: impl Fn(&DataUse) -> bool) {
+    pub(super) fn settle(&mut self, is_settled: impl Fn(&DataUse) -> bool) {
         for last in self.starts.values_mut() {
             last.uses.retain(|used| !is_settled(used));
         }
@@ -86,19 +113,11 @@ impl SinceBackup {
 }
 
 impl Stack {
-    /// Prepares the stack of a backup for the reports. `awaits_reports` is true if the backup was made before
-    /// all agents had answered after an earlier restore.
+    /// Prepares the stack of a backup for the reports.
     pub(crate) fn expect_reports(&mut self, awaits_reports: bool) {
-        let unstarted = self.services.keys().cloned().collect();
+        let services = self.services.keys().cloned().collect();
         let earlier = self.since_backup.take();
-        let version = match &earlier {
-            Some(earlier) if awaits_reports => earlier.version,
-            _ => self.version,
-        };
-
-        let mut starts = earlier.unwrap_or_default().starts;
-        starts.retain(|_, last| last.version >= version || !last.uses.is_empty());
-        self.since_backup = Some(SinceBackup { version, starts, unstarted });
+        self.since_backup = Some(SinceBackup::at_restore(earlier, self.version, services, awaits_reports));
     }
 
     /// Records that an instance runs. The definition of its service protects its data from now on, unless a
@@ -173,6 +192,24 @@ impl Stack {
 }
 
 impl State {
+    /// Prepares a backup for the reports about the stacks that it lacks or has removed.
+    pub(crate) fn expect_reports_of_absent_stacks(&mut self, awaits_reports: bool) {
+        let last_removal = self.removed_by_age.get_max().map(|(epoch, _)| *epoch);
+        let version = self.stacks().map(|stack| stack.version).chain(last_removal).max().unwrap_or_default();
+
+        if !awaits_reports || self.meta.backup_version.is_none() {
+            self.meta.backup_version = Some(version);
+        }
+        for removed in self.removed_stacks.iter_mut() {
+            removed.expect_reports(version, awaits_reports);
+        }
+    }
+
+    /// The record of an unknown stack before its first report; `None` before a restore.
+    pub(crate) fn empty_reports(&self) -> Option<SinceBackup> {
+        Some(SinceBackup { version: self.meta.backup_version?, ..SinceBackup::default() })
+    }
+
     /// The uses since the backup that the definition does not continue, and that no request has given up.
     pub fn stranded_uses(&self, stack: &Stack) -> Vec<DataUse> {
         if stack.is_removing {
