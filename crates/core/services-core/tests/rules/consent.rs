@@ -402,6 +402,19 @@ fn a_deploy_after_a_removal_needs_the_same_consents_as_without_it() {
 }
 
 #[test]
+fn the_data_of_a_removed_stack_exists_before_the_next_stack_has_started() {
+    for (old, new, expected) in [
+        (database("nfs-a:/a"), database(""), "data:nfs-a"),
+        (global(database("a:/a")), global(database("b:/a")), "data:a"),
+    ] {
+        let file = [old];
+        let mut cluster = Cluster::with(&file);
+        cluster.change(StackChange::Remove).run(60);
+        assert_eq!(cluster.deploy(&file).deploy_needs(&[new]), [expected]);
+    }
+}
+
+#[test]
 fn a_completed_script_does_not_make_a_second_server_harmless() {
     let mut prepare = mounting("a:/a", service("prepare", "exit", 1));
     prepare.restart_only_on_failure = true;

@@ -206,6 +206,7 @@ impl ApplyContext<'_> {
             unlocated: BTreeMap::new(),
             unanswered: BTreeMap::new(),
             since_backup: None,
+            inherited: BTreeSet::new(),
         })
     }
 }

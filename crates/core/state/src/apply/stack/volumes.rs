@@ -1,6 +1,6 @@
 //! Records where the volumes of stacks are.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use mesarch_proto::instructions::{Instructions, data_volume::Scope};
 use mesarch_types::{
@@ -94,6 +94,14 @@ impl ApplyContext<'_> {
             self.state.volume_namespaces.remove(&c.volume);
             for removed in self.state.removed_stacks.iter_mut() {
                 removed.forget(&c.volume);
+            }
+
+            let heirs = self.state.stacks().filter(|stack| stack.inherited.contains(&c.volume));
+            let names: Vec<_> = heirs.map(|stack| stack.name.clone()).collect();
+            for name in names {
+                if let Some(stack) = self.state.stacks.get_mut(&name) {
+                    Arc::make_mut(stack).inherited.remove(&c.volume);
+                }
             }
         }
         Outcome::Done

@@ -341,6 +341,7 @@ impl State {
 
         if let Some(removed) = self.removed_predecessor(stack) {
             stack.since_backup.clone_from(&removed.since_backup);
+            stack.inherited = removed.uses.iter().map(|former| former.id.clone()).collect();
         } else {
             stack.since_backup = self.empty_reports();
         }
@@ -456,7 +457,8 @@ impl State {
             let is_written = match location {
                 Some(Location::Planned(_)) => false,
                 Some(_) => true,
-                // Such data never gets a record.
+                None if stack.inherited.contains(&id) => true,
+                // Global and shared data never gets a record.
                 None => (spec.is_global || is_shared) && has_run && stack.has_mounted(name, &mount.source),
             };
             let instances = match (spec.is_global, is_shared) {
@@ -482,8 +484,9 @@ impl State {
 
         if spec.template.may_keep_anonymous_volumes {
             let id = stack.slot_volume(name);
-            let exists =
-                self.volume(&id).is_some() || (spec.is_global && !service.anonymous_paths.is_empty());
+            let exists = self.volume(&id).is_some()
+                || stack.inherited.contains(&id)
+                || (spec.is_global && !service.anonymous_paths.is_empty());
             let mut paths: Vec<_> = service.anonymous_paths.iter().map(String::as_str).collect();
             if paths.is_empty() {
                 paths.push("");

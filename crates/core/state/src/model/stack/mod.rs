@@ -124,6 +124,9 @@ pub struct Stack {
     /// `None` before the first restore, and for a detached run that is newer than the last one.
     #[n(19)]
     pub since_backup: Option<SinceBackup>,
+    /// The data of the removed stack with this name. It exists before any instance of this stack has run.
+    #[cbor(n(20), default, skip_if = "cbor::is_default")]
+    pub inherited: BTreeSet<VolumeId>,
 }
 
 /// Identifies a slot in the cluster: the names of its stack and of its service, and its id.
