@@ -49,6 +49,22 @@ pub(crate) fn located_volumes(
     volumes
 }
 
+/// Returns the path and the source of a mount of data that `old` has and `new` lacks.
+pub(crate) fn dropped_mount<'a>(
+    old: &'a ServiceSpec,
+    new: Option<&ServiceSpec>,
+) -> Option<(&'a str, &'a str)> {
+    for (path, mount) in &old.template.mounts {
+        let is_data =
+            old.template.volumes.get(&mount.source).is_some_and(|usage| *usage != VolumeUse::Ephemeral);
+        let successor = new.and_then(|new| new.template.mounts.get(path));
+        if is_data && successor.is_none_or(|successor| successor.source != mount.source) {
+            return Some((path.as_str(), mount.source.as_str()));
+        }
+    }
+    None
+}
+
 /// Returns true if the anonymous volumes of a slot outlast its instances.
 pub(crate) fn keeps_anonymous_volumes(spec: &ServiceSpec, slot: u32) -> bool {
     spec.template.may_keep_anonymous_volumes && (spec.is_global || slot == 1)

@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
     command::ServiceAction,
-    model::stack::{Instance, Slot, SlotId, StopReason},
+    model::stack::{Instance, RunState, Slot, SlotId, StopReason},
 };
-use mesarch_types::{AgentId, Millis, TaskState};
+use mesarch_types::{AgentId, Millis, TaskState, text::service_of_one_off};
 
 use crate::{
     agent_faults,
@@ -43,6 +43,7 @@ const OF_JOB: &[Transition] = &[
     retire_hanging,
     job::end_runs,
     job::follow_rollout,
+    fail_runs_on_old_data,
     job::follow_schedule,
     job::remove_one_off,
 ];
@@ -111,6 +112,24 @@ fn retire_without_slot(view: &ServiceView<'_>) -> Vec<ServiceAction> {
             Some(StopReason::ScaledDown)
         }
     })
+}
+
+/// Fails the runs without an instance whose data a deploy has taken from their job or service. A run keeps
+/// its definition, so it would migrate or back up the old data.
+fn fail_runs_on_old_data(view: &ServiceView<'_>) -> Vec<ServiceAction> {
+    let owner = service_of_one_off(view.name).unwrap_or(view.name);
+    let newest = view.context.stack.target_spec(owner);
+
+    let mut actions = Vec::new();
+    for run in view.service.active_runs() {
+        let Some((path, source)) = data::dropped_mount(view.spec_in(run.revision), newest) else { continue };
+        if view.service.instances.values().all(|instance| instance.slot.run != run.number) {
+            let reason =
+                format!("{owner} no longer keeps {source} in {path}; run it again after the rollout");
+            actions.push(ServiceAction::EndRun(run.number, RunState::Failed, reason));
+        }
+    }
+    actions
 }
 
 fn retire_all(view: &ServiceView<'_>) -> Vec<ServiceAction> {

@@ -4,7 +4,7 @@ use mesarch_proto::stack as pb;
 use mesarch_state::{
     Outcome,
     command::{Inventory, StackChange},
-    model::stack::{Phase, WaitReason},
+    model::stack::{Phase, RunState, WaitReason},
     outcome::StackError,
 };
 use mesarch_types::data::DataUse;
@@ -192,6 +192,29 @@ fn rule_19_no_run_starts_on_the_old_data_of_a_service_that_waits_for_consent() {
 
         cluster.change(StackChange::Resume).run(60);
         cluster.change(run);
+    }
+}
+
+#[test]
+fn rule_23_a_waiting_run_fails_when_the_newest_file_drops_its_volume() {
+    let yearly = pb::Job { schedule: "@yearly".into(), ..pb::Job::default() };
+    let file = |mount: &str| [database(mount), mounting(mount, job("dump", "exit", yearly.clone()))];
+    let (mut machines, _) = Machines::with_history("", "");
+    machines.present.deploy(&file("a:/data")).run(60);
+    let backup = machines.present.clone();
+    machines.switch_to("b");
+
+    for request in [StackChange::RunOnce("db".into()), StackChange::RunJob("dump".into())] {
+        let mut cluster = machines.restore(backup.clone(), &[0]);
+        cluster.change(StackChange::Resume).change(request);
+        machines.attach(&mut cluster, 1);
+        assert_eq!(cluster.run(30), NOTHING);
+
+        let log = cluster.deploy(&file("b:/data")).run(30);
+        assert!(log.len() == 1 && log[0].ends_with("+db.1 v1"), "{log:?}");
+        let run = cluster.stack().services.values().find_map(|service| service.runs.last()).unwrap();
+        assert_eq!(run.state, RunState::Failed);
+        assert!(run.reason.contains("no longer keeps a in /data"), "{}", run.reason);
     }
 }
 
