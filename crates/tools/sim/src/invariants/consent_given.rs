@@ -36,7 +36,7 @@ pub(crate) struct Consents {
     newest: BTreeMap<(String, usize), TaskId>,
     /// The first running writer of each existing volume.
     creators: BTreeMap<VolumeId, TaskId>,
-    /// The newest instances at the last restore, until the stack is removed.
+    /// The newest instances at the last restore.
     before_restore: BTreeSet<TaskId>,
     pub(super) logged: Logged,
 }
@@ -109,6 +109,12 @@ fn has_source_at(mounts: &Mounts, path: &str, mount: &Mount) -> bool {
 impl Consents {
     /// Follows a command. `state` is the state after it.
     pub(crate) fn applied(&mut self, state: &State, hosts: &[Host], command: &Command, outcome: &Outcome) {
+        if let (Command::AttachAgent(attach), Outcome::AgentAttached { .. }) = (command, outcome) {
+            let uses = attach.inventory.iter().flat_map(|inventory| &inventory.data_uses);
+            let tasks = uses.map(|used| TaskId::from(used.task.clone()));
+            self.logged.reported.extend(tasks.filter(|task| self.before_restore.contains(task)));
+        }
+
         let Some(stack) = state.stack(WIKI) else { return };
         match (command, outcome) {
             (Command::ChangeStack(request), Outcome::StackChanged(_)) if !stack.is_removing => {
@@ -117,15 +123,7 @@ impl Consents {
             (Command::StepStack(step), Outcome::Done) => {
                 self.stepped(state, stack, step);
             }
-            (Command::AttachAgent(attach), Outcome::AgentAttached { .. }) => {
-                let uses = attach.inventory.iter().flat_map(|inventory| &inventory.data_uses);
-                let tasks = uses.map(|used| TaskId::from(used.task.clone()));
-                self.logged.reported.extend(tasks.filter(|task| self.before_restore.contains(task)));
-            }
             _ => {}
-        }
-        if stack.is_removing {
-            self.before_restore.clear();
         }
         // After a restore or a removal, the user may still deploy the last file again.
         if stack.pause.is_none() && !stack.is_removing && !self.logged.shared.is_empty() {
