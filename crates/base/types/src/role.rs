@@ -9,6 +9,9 @@ pub const ROLE_BYTES_MAX: usize = TEXT_ID_BYTES_MAX;
 /// Maximum number of components of a role. The masters keep data for every ancestor of a role.
 pub const ROLE_DEPTH_MAX: usize = 32;
 
+/// Last component of the roles whose work may be preempted.
+const PREEMPTIBLE: &str = "preemptible";
+
 /// Reason why a text is not a valid role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRole {
@@ -94,6 +97,23 @@ impl Role {
         self.as_str() == "*"
     }
 
+    /// Returns true if the last component is `preemptible`. Work in such a role borrows idle resources, and
+    /// is killed when regular work needs them.
+    pub fn is_preemptible(&self) -> bool {
+        self.as_str().strip_suffix(PREEMPTIBLE).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+    }
+
+    /// The role in which the owner of this role borrows. Fails if that role would be too long or too deep.
+    pub fn preemptible(&self) -> Result<Self, InvalidRole> {
+        if self.is_preemptible() {
+            Ok(self.clone())
+        } else if self.is_any() {
+            Ok(Self::from(PREEMPTIBLE))
+        } else {
+            Self::parse(&format!("{self}/{PREEMPTIBLE}"))
+        }
+    }
+
     /// The components between the slashes.
     pub fn components(&self) -> impl DoubleEndedIterator<Item = &str> {
         self.as_str().split('/')
@@ -166,6 +186,18 @@ mod tests {
         assert_eq!(error(&deep(30_000)), "a role of 59999 bytes exceeds the limit of 255 bytes");
         let stored = Role::from(deep(30_000));
         assert_eq!(stored.ancestors().map(str::len).sum::<usize>(), 961, "1 + 3 + … + 61 bytes");
+    }
+
+    #[test]
+    fn only_the_whole_last_component_makes_a_role_preemptible() {
+        for regular in ["*", "eng", "non-preemptible", "eng/preemptible/web"] {
+            let regular = Role::from(regular);
+            assert!(!regular.is_preemptible(), "{regular}");
+
+            let borrower = regular.preemptible().unwrap();
+            assert!(borrower.is_valid() && borrower.is_preemptible(), "{borrower}");
+            assert_eq!(borrower.preemptible().as_ref(), Ok(&borrower));
+        }
     }
 
     #[test]
