@@ -121,6 +121,12 @@ pub(crate) fn binding(state: &State, stack: &Stack, service: &str, instance: &In
     }
 }
 
+/// Returns true if a volume of the instance is on its agent.
+pub(crate) fn has_local_data(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let locations = locations(view.context.state, view.context.stack, view.name, instance);
+    locations.iter().any(|location| location.agent() == Some(&instance.agent))
+}
+
 /// Returns true if the instance cannot move to another agent.
 pub(crate) fn is_bound(view: &ServiceView<'_>, instance: &Instance) -> bool {
     binding(view.context.state, view.context.stack, view.name, instance) > Binding::Free

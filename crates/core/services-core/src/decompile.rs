@@ -210,7 +210,16 @@ fn update_of(update: &UpdatePolicy, defaults: &UpdatePolicy) -> pb::Update {
 }
 
 fn job_of(job: &JobSpec, defaults: &JobSpec) -> pb::Job {
-    let JobSpec { schedule, time_zone, overlap, start_within, timeout, max_attempts } = job;
+    let JobSpec {
+        schedule,
+        time_zone,
+        overlap,
+        start_within,
+        timeout,
+        max_attempts,
+        max_concurrent,
+        retry_unreachable,
+    } = job;
     let overlap = match overlap {
         Overlap::Skip => pb::job::Overlap::Skip,
         Overlap::Allow => pb::job::Overlap::Allow,
@@ -223,5 +232,7 @@ fn job_of(job: &JobSpec, defaults: &JobSpec) -> pb::Job {
         start_within_ms: non_default(start_within.0, defaults.start_within.0),
         timeout_ms: timeout.map(|time| time.0),
         max_attempts: non_default(*max_attempts, defaults.max_attempts),
+        max_concurrent: non_default(*max_concurrent, defaults.max_concurrent),
+        retry_unreachable: non_default(*retry_unreachable, defaults.retry_unreachable),
     }
 }

@@ -28,7 +28,7 @@ use mesarch_state::{
     command::FrameworkSpec,
     model::stack::{
         Condition, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, PortRange, REPLICAS_MAX,
-        RestartPolicy, ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
+        RUN_TASKS_MAX, RestartPolicy, ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
     },
 };
 use mesarch_types::{
@@ -447,7 +447,8 @@ impl Compiler<'_> {
 
     fn spec(&mut self, prepare: impl FnOnce(&str, &mut TaskInfo) -> Result<(), String>) -> ServiceSpec {
         let service = self.service;
-        self.at_most("deploy.replicas", service.replicas.unwrap_or_default() as usize, REPLICAS_MAX as usize);
+        let replicas_max = if service.job.is_some() { RUN_TASKS_MAX } else { REPLICAS_MAX };
+        self.at_most("deploy.replicas", service.replicas.unwrap_or_default() as usize, replicas_max as usize);
         self.require(
             !service.is_global || service.replicas.is_none(),
             "deploy.replicas",
@@ -579,6 +580,12 @@ impl Compiler<'_> {
         self.require(job.max_attempts != Some(0), "deploy.restart_policy.max_attempts", "must be at least 1");
         self.require(pb::job::Overlap::try_from(job.overlap).is_ok(), "x-mesarch.overlap", "is unknown");
 
+        let max_concurrent = job.max_concurrent.unwrap_or(REPLICAS_MAX);
+        self.require(max_concurrent > 0, "x-mesarch.max_concurrent", "must be at least 1");
+        self.at_most("x-mesarch.max_concurrent", max_concurrent as usize, REPLICAS_MAX as usize);
+        let has_effect = job.max_concurrent.is_none() || !self.service.is_global;
+        self.require(has_effect, "x-mesarch.max_concurrent", "is not possible in a global mode");
+
         JobSpec {
             schedule,
             time_zone: time_zone.to_owned(),
@@ -597,6 +604,8 @@ impl Compiler<'_> {
                 .timeout_ms
                 .map(|timeout| self.duration("x-mesarch.timeout", timeout, 1, DURATION_MAX)),
             max_attempts: job.max_attempts.unwrap_or(1),
+            max_concurrent,
+            retry_unreachable: job.retry_unreachable.unwrap_or(true),
         }
     }
 

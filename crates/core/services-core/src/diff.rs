@@ -115,6 +115,8 @@ impl Fields {
             fields.show("start_within", duration(job.start_within));
             fields.show("timeout", job.timeout.map_or("none".to_owned(), duration));
             fields.show("max_attempts", job.max_attempts);
+            fields.show("max_concurrent", job.max_concurrent);
+            fields.show("retry_unreachable", job.retry_unreachable);
         }
         fields
     }

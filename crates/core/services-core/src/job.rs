@@ -11,10 +11,11 @@ use mesarch_types::{Millis, WallMillis};
 
 use crate::{
     agents::filter,
-    context::ServiceView,
+    context::{Member, ServiceView},
+    data,
     diff::duration,
     orders::{Orders, Request},
-    replacement::restart_time,
+    replacement::{must_return, restart_time},
     rollout::obstacle,
     schedule::Schedule,
 };
@@ -46,6 +47,56 @@ pub(crate) fn removal_time(view: &ServiceView<'_>) -> Option<WallMillis> {
     }
 }
 
+/// Returns true if the job waits for room as long as it takes. Other jobs have deadlines, because a schedule,
+/// a caller or the rest of a deploy waits for them, or because they need particular agents.
+pub(crate) fn waits_in_queue(view: &ServiceView<'_>) -> bool {
+    let spec = view.spec;
+    if spec.job.is_none() || spec.schedule().is_some() || spec.is_global || view.service.one_off.is_some() {
+        return false;
+    }
+
+    let stack = view.context.stack;
+    let mut deployed = stack.services.keys().filter_map(|name| stack.spec(name, stack.revision()));
+    let delays_deploy = view.service.rollout.phase.is_active()
+        && deployed.any(|other| other.job.is_none() || other.depends_on.contains_key(view.name));
+    !delays_deploy
+}
+
+/// Gives up the instances on unreachable agents. A task with local data could run nowhere else, so it waits.
+pub(crate) fn give_up_unreachable(view: &ServiceView<'_>) -> Vec<ServiceAction> {
+    let mut actions = Vec::new();
+    for (task, instance) in &view.service.instances {
+        let is_unreachable = !instance.is_reachable && view.task(Member { task, instance }).is_none();
+        if is_unreachable
+            && !instance.is_given_up()
+            && !data::has_local_data(view, instance)
+            && !must_return(view, instance)
+        {
+            actions.push(ServiceAction::GiveUp(task.clone()));
+        }
+    }
+    actions
+}
+
+/// Retires the instances that have exceeded their time limit.
+pub(crate) fn retire_timed_out(view: &ServiceView<'_>) -> Vec<ServiceAction> {
+    let overdue = time_limits(view).into_iter().filter(|(_, at)| view.context.is_due(*at));
+    overdue.map(|(member, _)| ServiceAction::Retire(member.task.clone(), StopReason::TimeLimit)).collect()
+}
+
+/// The cluster time at which each running instance exceeds the timeout of a job in the queue.
+pub(crate) fn time_limits<'a>(view: &ServiceView<'a>) -> Vec<(Member<'a>, Millis)> {
+    let Some(timeout) = view.spec.job.as_ref().and_then(|job| job.timeout) else { return Vec::new() };
+    if !waits_in_queue(view) {
+        return Vec::new();
+    }
+
+    let started = view.in_service().filter_map(|member| Some((member, member.instance.started_at?)));
+    started
+        .map(|(member, at)| (member, view.context.effective_deadline(at.saturating_add(timeout))))
+        .collect()
+}
+
 /// Ends the runs that are over, and gives new runs of a global job their slots.
 pub(crate) fn end_runs(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let Some(job) = &view.spec.job else { return Vec::new() };
@@ -63,9 +114,10 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
         let is_blocked = !may_overlap && view.with_task().any(|other| other.instance.slot.run != run.number);
 
         let open = slots_of(view, run)
-            .filter(|(id, slot)| is_open(view, slot, job) && view.members(*id).next().is_none());
+            .filter(|(id, slot)| is_open(view, slot, job) && attempt_in(view, *id).is_none());
         for target in open.filter_map(|(id, _)| view.target(id)) {
-            if is_blocked {
+            // An instance that was given up may have returned.
+            if is_blocked || !view.is_vacant(target.id) {
                 orders.waits.insert(target.id, WaitReason::Predecessor);
             } else if view.context.is_due(restart_time(&view.spec.restart, target.slot)) {
                 orders.requests.push(Request { target, defect: None, predecessor: None });
@@ -75,6 +127,11 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
         }
     }
     orders
+}
+
+/// The instance whose result a slot awaits.
+fn attempt_in<'a>(view: &ServiceView<'a>, slot: SlotId) -> Option<Member<'a>> {
+    view.members(slot).find(|member| !member.instance.is_given_up())
 }
 
 fn is_switched_off(view: &ServiceView<'_>) -> bool {
@@ -96,7 +153,7 @@ fn slots_of<'a>(view: &ServiceView<'a>, run: &Run) -> impl Iterator<Item = (Slot
 
 /// Returns true for a run of a global job that has no slots yet.
 pub(crate) fn lacks_agents(view: &ServiceView<'_>, run: &Run) -> bool {
-    view.spec.is_global && slots_of(view, run).next().is_none()
+    view.spec.is_global && run.tasks.total == 0
 }
 
 /// Gives a new run of a global job one slot for each agent that matches now.
@@ -118,13 +175,14 @@ fn end_run(view: &ServiceView<'_>, run: &Run, job: &JobSpec) -> Option<ServiceAc
 
     let has_open_slots = slots_of(view, run).any(|(_, slot)| is_open(view, slot, job));
     if !has_instances(view, run) && !lacks_agents(view, run) && !has_open_slots {
-        return match slots_of(view, run).find(|(_, slot)| !slot.is_complete) {
-            Some((id, slot)) => fail(failure_of(view, run, id, slot)),
-            None => Some(ServiceAction::EndRun(run.number, RunState::Succeeded, String::new())),
-        };
+        if run.tasks.succeeded < run.tasks.total {
+            return fail(failure_of(view, run));
+        }
+        return Some(ServiceAction::EndRun(run.number, RunState::Succeeded, String::new()));
     }
 
     if let Some(timeout) = job.timeout
+        && !waits_in_queue(view)
         && view.context.is_due(timeout_at(view, run, timeout))
     {
         return fail(format!("it has exceeded its timeout of {}", duration(timeout)));
@@ -141,7 +199,7 @@ fn end_run(view: &ServiceView<'_>, run: &Run, job: &JobSpec) -> Option<ServiceAc
 }
 
 fn has_instances(view: &ServiceView<'_>, run: &Run) -> bool {
-    slots_of(view, run).any(|(id, _)| view.members(id).next().is_some())
+    slots_of(view, run).any(|(id, _)| attempt_in(view, id).is_some())
 }
 
 /// The cluster time at which a run exceeds its timeout.
@@ -149,13 +207,13 @@ pub(crate) fn timeout_at(view: &ServiceView<'_>, run: &Run, timeout: Millis) -> 
     view.context.effective_deadline(run.started.saturating_add(timeout))
 }
 
-/// The cluster time by which a run must start an instance; `None` while it has one.
+/// The cluster time by which a run must start an instance; `None` while it has one, and in the queue.
 pub(crate) fn start_deadline(view: &ServiceView<'_>, run: &Run) -> Option<Millis> {
-    if has_instances(view, run) {
+    if waits_in_queue(view) || has_instances(view, run) {
         return None;
     }
 
-    let mut waits_since = run.started;
+    let mut waits_since = run.started.max(run.tasks.last_result_at);
     for (_, slot) in slots_of(view, run) {
         if let Some(end) = &slot.last_end {
             waits_since = waits_since.max(end.at).max(restart_time(&view.spec.restart, slot));
@@ -164,20 +222,28 @@ pub(crate) fn start_deadline(view: &ServiceView<'_>, run: &Run) -> Option<Millis
     Some(view.deadline_after(waits_since))
 }
 
-/// Explains why a slot of a run has not succeeded.
-fn failure_of(view: &ServiceView<'_>, run: &Run, id: SlotId, slot: &Slot) -> String {
-    let Some(end) = &slot.last_end else {
-        return "a slot has not run: its agent has left, or the cluster was restored".to_owned();
+/// Explains why a run has not succeeded.
+fn failure_of(view: &ServiceView<'_>, run: &Run) -> String {
+    let tasks = &run.tasks;
+    let Some((index, result)) = tasks.first_failure() else {
+        return format!(
+            "{} of {} tasks have no result: their agents have left, or the cluster was restored",
+            tasks.unfinished(),
+            tasks.total
+        );
     };
 
-    let host = view.context.state.host_of(&end.agent);
-    if slots_of(view, run).nth(1).is_some() {
-        format!("slot {} on {host}: {}", id.number, end.message)
-    } else if slot.failures > slot.attempts {
+    let host = view.context.state.host_of(&result.agent);
+    if tasks.total > 1 {
+        format!(
+            "{} of {} tasks failed, first index {index} on {host}: {}",
+            tasks.failed, tasks.total, result.message
+        )
+    } else if result.starts > result.attempts {
         // An agent could not start an instance, which may hide the cause of the other failures.
-        format!("last of {} starts, on {host}: {}", slot.failures, end.message)
+        format!("last of {} starts, on {host}: {}", result.starts, result.message)
     } else {
-        end.message.clone()
+        result.message.clone()
     }
 }
 
@@ -217,7 +283,7 @@ fn stop_run(run: &Run, reason: String) -> ServiceAction {
 
 /// Fails a run that waits only for unreachable agents, so that it does not block the next one.
 fn give_up_run(view: &ServiceView<'_>, run: &Run) -> Option<ServiceAction> {
-    let members: Vec<_> = slots_of(view, run).flat_map(|(id, _)| view.members(id)).collect();
+    let members: Vec<_> = slots_of(view, run).filter_map(|(id, _)| attempt_in(view, id)).collect();
     let host = view.context.state.host_of(&members.first()?.instance.agent);
     if members.iter().any(|member| view.task(*member).is_some()) {
         return None;

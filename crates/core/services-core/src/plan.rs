@@ -264,8 +264,8 @@ impl Recorder {
                         trace.record_replacement(service, instance, after.map(|after| after.ready()));
                     }
                     self.lines.push(format!(
-                        "stop {name}.{} on {}, because {reason}",
-                        instance.slot.number,
+                        "stop {} on {}, because {reason}",
+                        stack.slot_label(name, instance.slot.number),
                         state.host_of(&instance.agent)
                     ));
                 }
@@ -284,9 +284,8 @@ impl Recorder {
             if trace.failure.is_none() {
                 trace.starts += 1;
                 self.lines.push(format!(
-                    "start {}.{} on {}",
-                    launch.service,
-                    launch.slot.number,
+                    "start {} on {}",
+                    stack.slot_label(&launch.service, launch.slot.number),
                     state.host_of(&launch.agent)
                 ));
             }
@@ -349,7 +348,9 @@ fn obstacles(simulation: &Simulation, stack: &str, name: &str) -> Option<Vec<Str
         .instances
         .values()
         .filter(|instance| {
-            !instance.is_reachable && (instance.slot.run > 0) == service.slots.contains_key(&instance.slot)
+            !instance.is_reachable
+                && !instance.is_given_up()
+                && (instance.slot.run > 0) == service.slots.contains_key(&instance.slot)
         })
         .count();
     if lost > 0 {

@@ -39,7 +39,10 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
         return Millis::FOREVER;
     }
 
-    let may_still_write = data::is_only_shared_writer(view, instance) && !on(Fault::IgnorePredecessor);
+    // A job's task gets a successor only on request. A one-off command writes the data of its service.
+    let is_of_service = view.spec.job.is_none() || view.service.one_off.is_some();
+    let may_still_write =
+        is_of_service && data::is_only_shared_writer(view, instance) && !on(Fault::IgnorePredecessor);
     let delay = match view.spec.restart.replace_after {
         None if may_still_write => Some(Millis::FOREVER),
         configured => configured,

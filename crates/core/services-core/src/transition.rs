@@ -41,6 +41,8 @@ const OF_JOB: &[Transition] = &[
     rollout::begin,
     retire_stranded,
     retire_hanging,
+    job::give_up_unreachable,
+    job::retire_timed_out,
     job::end_runs,
     job::follow_rollout,
     fail_runs_on_old_data,

@@ -22,6 +22,10 @@ use crate::{
 
 /// Interval of decisions that depend on agents whose changes do not wake the stack.
 const AGENTS_POLL: Millis = Millis(500);
+/// The part of [`queue_poll`] for each stack of the cluster, in milliseconds.
+const QUEUE_POLL_MS_PER_STACK: usize = 20;
+/// Number of agents that add a millisecond to that part, because a decision looks at all of them.
+const AGENTS_PER_POLL_MS: usize = 200;
 /// Interval of decisions while the masters lack disk space or memory.
 const SHORTAGE_POLL: Millis = Millis::from_secs(1);
 /// Longest sleep before a time of day, because the clock may jump.
@@ -122,6 +126,7 @@ impl Wakeup {
     }
 
     fn add_waiting_slots(&mut self, view: &ServiceView<'_>) {
+        let room_poll = if job::waits_in_queue(view) { queue_poll(view.context) } else { AGENTS_POLL };
         for (id, slot) in &view.service.slots {
             let Some((reason, _)) = slot.wait else { continue };
             if reason == WaitReason::RestartDelay {
@@ -134,7 +139,8 @@ impl Wakeup {
                 self.wake_at(deadline);
             }
             if depends_on_agents(view, *id, reason) {
-                self.poll_in(AGENTS_POLL);
+                let awaits_room = reason == WaitReason::Offer || reason.is_unplaceable();
+                self.poll_in(if awaits_room { room_poll } else { AGENTS_POLL });
             }
         }
     }
@@ -165,8 +171,13 @@ impl Wakeup {
     }
 
     fn add_runs(&mut self, view: &ServiceView<'_>, job: &JobSpec) {
+        for (_, limit) in job::time_limits(view) {
+            self.wake_at(limit);
+        }
         for run in view.service.active_runs() {
-            if let Some(timeout) = job.timeout {
+            if let Some(timeout) = job.timeout
+                && !job::waits_in_queue(view)
+            {
                 self.wake_at(job::timeout_at(view, run, timeout));
             }
             if let Some(deadline) = job::start_deadline(view, run) {
@@ -207,6 +218,13 @@ impl Wakeup {
             self.poll_in(Millis(time.0 - self.wall.0).min(CLOCK_POLL));
         }
     }
+}
+
+/// Interval of the decisions of a job in the queue. An offer wakes the job when its turn comes, so it polls
+/// only for new agents. All jobs together poll at a fixed rate, however long the queue is.
+fn queue_poll(context: &Context<'_>) -> Millis {
+    let per_stack = QUEUE_POLL_MS_PER_STACK + context.state.counts().agents / AGENTS_PER_POLL_MS;
+    Millis((per_stack * context.state.stack_count()) as u64).max(AGENTS_POLL)
 }
 
 /// Returns true if a rollout, or the stop of another task, waits for a stable instance in this slot. A timer

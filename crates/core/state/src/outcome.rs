@@ -124,6 +124,10 @@ pub enum StackError {
     #[error("the job {0} has 0 replicas, so a run would do nothing; `mesarch service scale` changes that")]
     NoReplicas(String),
     #[error(
+        "cannot repeat only the failed tasks of {job}, because {reason}; `mesarch job run` runs all tasks"
+    )]
+    NoRerun { job: String, reason: &'static str },
+    #[error(
         "services.{service}: ports: another stack publishes {port}; choose another port, or use a proxy such as Traefik"
     )]
     PortTaken { service: String, port: u16 },

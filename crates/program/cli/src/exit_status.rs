@@ -112,7 +112,7 @@ mod tests {
     fn a_failed_run_has_the_status_of_its_command() {
         for (reason, expected) in [
             ("Command exited with status 3", 3),
-            ("slot 2 on a1: Container exited with status 42", 42),
+            ("1 of 2 tasks failed, first index 1 on a1: Container exited with status 42", 42),
             ("Command terminated with signal Killed", 137),
             ("Command exited with status 0", STATUS_RUN),
             ("requested by a user", STATUS_RUN),

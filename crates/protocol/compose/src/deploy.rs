@@ -10,7 +10,9 @@ use crate::field::Field;
 use crate::resources;
 use crate::service::{Draft, Row};
 
-const REPLICAS_MAX: u32 = 1000;
+pub(crate) const REPLICAS_MAX: u32 = 1000;
+/// Maximum number of replicas of a job.
+const RUN_TASKS_MAX: u32 = 10_000;
 const CONSTRAINTS_MAX: usize = 32;
 const PREFERENCES_MAX: usize = 8;
 /// Attempts of a job that only a dependency makes one. Their delays give a database 15 s to start.
@@ -84,7 +86,7 @@ fn mode(field: &Field, draft: &mut Draft) {
 }
 
 pub(crate) fn replicas(field: &Field, draft: &mut Draft) {
-    field.store_once(&mut draft.service.replicas, field.number(0..=REPLICAS_MAX));
+    field.store_once(&mut draft.service.replicas, field.number(0..=RUN_TASKS_MAX));
 }
 
 pub(crate) fn restart(field: &Field, draft: &mut Draft) {
@@ -130,8 +132,11 @@ pub(crate) fn finish(field: &Field, draft: &mut Draft) {
     let is_declared = draft.has_job_mode || has_schedule;
     // As a service, a migration would count as rolled out while it still runs.
     let is_awaited = draft.relations.is_awaited && draft.restart != Some(Restart::Always);
-    if is_awaited && !is_declared && draft.restart != Some(Restart::Never) {
-        draft.job.max_attempts.get_or_insert(AWAITED_ATTEMPTS);
+    if is_awaited && !is_declared && draft.restart != Some(Restart::Never) && draft.job.max_attempts.is_none()
+    {
+        draft.job.max_attempts = Some(AWAITED_ATTEMPTS);
+        // Nobody has asked for these attempts, and a migration must not run twice at once.
+        draft.job.retry_unreachable.get_or_insert(false);
     }
 
     if is_declared || is_awaited {
@@ -152,6 +157,17 @@ fn finish_job(field: &Field, draft: &mut Draft) {
 /// Passes on the restart policy of the file. The masters decide whether the service can complete.
 fn finish_service(field: &Field, draft: &mut Draft) {
     field.get("x-mesarch.timeout").refuse(format!("only a job has a timeout; {JOB_ADVICE}"));
+    for path in ["x-mesarch.max_concurrent", "x-mesarch.retry_unreachable"] {
+        field.get(path).refuse(format!("only a job has this field; {JOB_ADVICE}"));
+    }
+    if draft.service.replicas.is_some_and(|replicas| replicas > REPLICAS_MAX) {
+        for path in ["deploy.replicas", "scale"] {
+            field
+                .get(path)
+                .refuse(format!("expected a number from 0 to {REPLICAS_MAX}; only a job may have more"));
+        }
+    }
+
     if draft.restart == Some(Restart::Never) || draft.job.max_attempts.is_some() {
         let message =
             format!("a service that fails is always restarted, and only a job gives up; {JOB_ADVICE}");

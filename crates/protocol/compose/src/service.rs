@@ -175,11 +175,15 @@ const EXTENSION: &[Row] = &[
     Row::read("discovery", |field, draft| draft.service.is_discoverable = field.is_true()),
     Row::read("ephemeral", |field, draft| draft.service.is_ephemeral = field.is_true()),
     Row::read("fetch", |field, draft| draft.urls = field.texts()),
+    Row::read("max_concurrent", |field, draft| {
+        draft.job.max_concurrent = field.number(1..=deploy::REPLICAS_MAX);
+    }),
     Row::read("overlap", |field, draft| draft.job.set_overlap(field.choice(OVERLAPS).unwrap_or_default())),
     Row::read("replace_after", |field, draft| draft.service.replace_after_ms = field.duration_or_never_ms()),
     Row::read("replace_unhealthy_after", |field, draft| {
         draft.service.replace_unhealthy_after_ms = field.duration_or_never_ms();
     }),
+    Row::read("retry_unreachable", |field, draft| draft.job.retry_unreachable = field.boolean()),
     Row::refused(
         "runtime",
         "images run in Docker, so remove this field; `network_mode: host` gives them the agent's network, but \

@@ -40,6 +40,9 @@ pub enum QueryError {
     /// The stack lacks the requested revision. Contains the numbers of those that it has.
     #[error("revision: there is no such one, or no earlier one; the stack has {0}")]
     UnknownRevision(String),
+    /// The stack lacks this job or run.
+    #[error("the stack has no {0}; `mesarch job history` lists the runs of a job")]
+    UnknownRun(String),
     /// The user may not read the definitions of the stack.
     #[error(
         "Not authorized: only users who may see all tasks of a stack with their variables may read its definitions"

@@ -25,7 +25,7 @@ use crate::{
         resources::{Allocation, Held, find_port, taken_port},
     },
     context::{ServiceView, Target},
-    data,
+    data, job,
     orders::{ACTIONS_MAX, LAUNCHES_MAX, Orders, Request},
     placement::supply::Supply,
     pull,
@@ -405,6 +405,13 @@ fn held(view: &ServiceView<'_>, request: Request<'_>, agent: &Agent, moves: bool
 
 /// Returns true if the slot has waited long enough for its best agent.
 fn takes_any_offer(view: &ServiceView<'_>, request: Request<'_>) -> bool {
+    // A job that declined the offer for which it has queued would lose its turn.
+    let lacked_room =
+        matches!(request.target.slot.wait, Some((WaitReason::Resources | WaitReason::Quota, _)));
+    if lacked_room && job::waits_in_queue(view) {
+        return true;
+    }
+
     best_offer_deadline(request.target.slot).is_some_and(|deadline| view.context.is_due(deadline))
 }
 

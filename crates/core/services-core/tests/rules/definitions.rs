@@ -205,9 +205,33 @@ fn a_user_gets_a_quarter_of_the_stacks_and_of_their_bytes() {
 }
 
 #[test]
+fn a_full_queue_keeps_no_team_from_deploying() {
+    let mut cluster = Cluster::new(0);
+    cluster.apply(Command::Secure(SecurityChange::AddTeam { name: SHOP.into(), unix_user: None }));
+    let array = Service { replicas: Some(10_000), ..job("job", "exit", Job::default()) };
+    let (count, text) = fill(&mut cluster, "run", array, true, 20);
+    assert!(count == 11 && text.contains("bytes in the detached runs of one team"), "{count}: {text}");
+    cluster.deploy(&[web("v1")]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_team_queues_a_thousand_jobs_which_rarely_poll() {
+    let mut cluster = Cluster::new(0);
+    cluster.apply(Command::Secure(SecurityChange::AddTeam { name: SHOP.into(), unix_user: None }));
+    let (count, text) = fill(&mut cluster, "run", job("job", "exit", Job::default()), true, 1000);
+    assert_eq!(count, 1000, "{text}");
+    cluster.deploy(&[web("v1")]);
+
+    let waiting = cluster.simulation.decide(cluster.state().stack("run0").unwrap());
+    assert!(waiting.step.is_none() && waiting.wake().unwrap().0 >= 20_000, "{waiting:?}");
+}
+
+#[test]
+#[ignore = "slow"]
 fn old_runs_revisions_and_events_are_dropped() {
     let mut cluster = Cluster::with(&[web("v1")]);
-    fill(&mut cluster, "run", job("job", "exit", Job::default()), true, 105);
+    fill(&mut cluster, "run", job("job", "exit", Job::default()), true, 1005);
     assert!(cluster.state().stack("run3").is_none() && cluster.state().stack("run4").is_some());
     for number in 0..25 {
         cluster.deploy(&[Service { backoff_max_ms: Some(1000 + number), ..web("crash") }]).run(10);

@@ -56,7 +56,7 @@ fn a_run_fails_after_its_attempts_but_a_dropped_launch_is_none() {
 fn a_run_that_cannot_start_fails_at_the_deadline() {
     for report in [job("report", "exit", Job::default()), global(job("report", "exit", Job::default()))] {
         let mut cluster = Cluster::new(0);
-        cluster.deploy(&[report]).run(599);
+        cluster.deploy(&[report, service("web", "v1", 0)]).run(599);
         assert_eq!(runs(&cluster), [Running]);
         cluster.run(1);
         assert_eq!(runs(&cluster), [Failed]);
@@ -244,7 +244,7 @@ fn a_failed_run_names_the_task_and_the_slot_that_have_failed() {
     cluster.report(&cluster.task("report.2"), TaskState::Finished, None).run(1);
     let run = &cluster.stack().services["report"].runs[0];
     assert_eq!(run.last_task, Some(failed));
-    assert!(run.reason.starts_with("slot 1 on node"), "{run:?}");
+    assert!(run.reason.starts_with("1 of 2 tasks failed, first index 0 on node"), "{run:?}");
 }
 
 fn request(service: &str, command: &[&str]) -> RunRequest {

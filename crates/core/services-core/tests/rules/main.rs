@@ -17,6 +17,7 @@ mod jobs;
 mod network;
 mod places;
 mod properties;
+mod queue;
 mod rollouts;
 mod silence;
 mod since_backup;

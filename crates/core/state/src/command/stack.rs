@@ -265,6 +265,9 @@ pub enum ServiceAction {
     /// Records that the failures of a slot say nothing about its template.
     #[n(17)]
     ExcuseFailures(#[n(0)] SlotId),
+    /// Counts an instance of a job on an unreachable agent as failed. It is killed if the agent returns.
+    #[n(20)]
+    GiveUp(#[n(0)] TaskId),
 }
 
 /// The launch of one instance.

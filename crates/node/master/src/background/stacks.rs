@@ -5,6 +5,9 @@
 //! pauses in proportion to the time that it has used, its steps have a rate limit, and a panic pauses only
 //! that stack.
 //!
+//! Detached runs can be thousands. They decide in a lane of their own, and last after a failover, so that no
+//! service waits behind them.
+//!
 //! A decision may ask where volumes are. The task then surveys the agents beside its further decisions, so
 //! that a silent agent delays only the users of these volumes. The pulls that a decision asks for run beside
 //! it too, and their results are inputs of the next ones.
@@ -51,8 +54,10 @@ use crate::{
     },
 };
 
-/// Maximum number of decisions that run at the same time.
+/// Maximum number of decisions about deployed stacks that run at the same time.
 const DECISIONS_MAX: usize = 2;
+/// The same limit for detached runs.
+const RUN_DECISIONS_MAX: usize = 1;
 /// A stack may decide for one part in this many of the time.
 const TIME_SHARE_DIVISOR: u32 = 10;
 /// The least average interval between two steps of a stack.
@@ -87,15 +92,27 @@ struct RunningPull {
     _task: AbortOnDropHandle<()>,
 }
 
+/// Limits the concurrent decisions about one kind of stacks.
+struct Lane {
+    permits: Semaphore,
+    /// One team cannot take all permits, however many stacks it has.
+    team_turns: UserPermits<1>,
+}
+
+impl Lane {
+    fn new(decisions_max: usize) -> Self {
+        Self { permits: Semaphore::new(decisions_max), team_turns: UserPermits::default() }
+    }
+}
+
 /// Shared context of the stacks' tasks.
 struct Driver {
     handles: StateHandles,
     clock: Arc<Clock>,
     leader: Arc<LeaderHandle>,
     links: Arc<Links>,
-    permits: Semaphore,
-    /// One team cannot take all permits, however many stacks it has.
-    team_turns: UserPermits<1>,
+    deployed_lane: Lane,
+    run_lane: Lane,
     team_surveys: UserPermits<TEAM_SURVEYS_MAX>,
     consensus: Handle<CommandResult>,
     /// The last cluster time at which the masters lacked disk space or memory, so that stacks got no offers
@@ -112,8 +129,8 @@ pub(super) async fn run(server: &ServerContext, leader: Arc<LeaderHandle>) -> In
         clock,
         leader,
         links: server.links.clone(),
-        permits: Semaphore::new(DECISIONS_MAX),
-        team_turns: UserPermits::default(),
+        deployed_lane: Lane::new(DECISIONS_MAX),
+        run_lane: Lane::new(RUN_DECISIONS_MAX),
         team_surveys: UserPermits::default(),
         consensus: server.consensus.clone(),
         last_shortage: AtomicU64::new(0),
@@ -125,10 +142,12 @@ pub(super) async fn run(server: &ServerContext, leader: Arc<LeaderHandle>) -> In
             AbortOnDropHandle::new(tokio::spawn(driver.clone().drive(name.clone(), changed, delay))),
         )
     };
-    let first = |(position, stack): (u32, &Arc<Stack>)| {
+    let first = |(position, stack): (u32, Arc<Stack>)| {
         (stack.name.clone(), start(&stack.name, START_DELAY + START_INTERVAL * position))
     };
-    let mut tasks: BTreeMap<_, _> = (0..).zip(server.newest().state.stacks()).map(first).collect();
+    let mut stacks: Vec<_> = server.newest().state.stacks().cloned().collect();
+    stacks.sort_by_key(|stack| stack.is_detached_run);
+    let mut tasks: BTreeMap<_, _> = (0..).zip(stacks).map(first).collect();
     loop {
         for name in driver.leader.changed_stacks.take().await {
             if server.newest().state.stack(&name).is_some() {
@@ -267,10 +286,12 @@ impl Driver {
         questions: &watch::Sender<Questions>,
         pulls: &mut BTreeMap<Pull, RunningPull>,
     ) -> (Next, Duration) {
-        let Ok(_turn) = self.team_turns.acquire(&self.team_of(name)).await else {
+        let is_run = self.handles.newest().state.stack(name).is_some_and(|stack| stack.is_detached_run);
+        let lane = if is_run { &self.run_lane } else { &self.deployed_lane };
+        let Ok(_turn) = lane.team_turns.acquire(&self.team_of(name)).await else {
             return (Next::Sleep(Some(Millis::ZERO)), Duration::ZERO);
         };
-        let _permit = self.permits.acquire().await;
+        let _permit = lane.permits.acquire().await;
         let published = self.handles.newest();
         let now = self.clock.now();
         let nothing = (Next::Sleep(None), Duration::ZERO);

@@ -6,7 +6,7 @@ use mesarch_cluster_view::{Health, QueryError, View};
 use mesarch_http_server::Caller;
 use mesarch_proto::cluster::{
     Events, EventsRequest, Freshness, ListRequest, NameRequest, Names, Objects, RevisionRequest,
-    RevisionText, Source, Summary, SummaryRequest,
+    RevisionText, RunQuery, RunReport, Source, Summary, SummaryRequest,
 };
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -33,7 +33,9 @@ impl From<QueryError> for ApiError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Invalid(text) => invalid(text).into(),
-            QueryError::NotFound(..) | QueryError::UnknownRevision(_) => Self::NotFound(error.to_string()),
+            QueryError::NotFound(..) | QueryError::UnknownRevision(_) | QueryError::UnknownRun(_) => {
+                Self::NotFound(error.to_string())
+            }
             QueryError::HiddenDefinition => Forbidden::Definition.into(),
             QueryError::Ambiguous(text) => Self::Ambiguous(text),
         }
@@ -93,6 +95,13 @@ impl Reader<'_> {
         let (text, source) =
             self.read(request.freshness, move |view, _| view.revision_text(&request)).await?;
         Ok(RevisionText { source, ..text })
+    }
+
+    pub(crate) async fn run(&self, query: RunQuery) -> Result<RunReport, ApiError> {
+        check_length("stack", &query.stack)?;
+        check_length("job", &query.job)?;
+        let (report, source) = self.read(query.freshness, move |view, _| view.run_report(&query)).await?;
+        Ok(RunReport { source, ..report })
     }
 
     /// Calls `answer` on a blocking thread, with a view that is as fresh as requested.

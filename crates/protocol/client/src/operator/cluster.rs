@@ -5,8 +5,8 @@ use std::time::Duration;
 use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::cluster::{
     DrainAgentRequest, ErrorCode, Events, EventsRequest, Freshness, KillTasksRequest, ListRequest,
-    NameRequest, Names, Objects, RemoveFrameworkRequest, RevisionRequest, RevisionText, Source, StackPlan,
-    Summary, SummaryRequest, VolumeCopies, cluster_client::ClusterClient,
+    NameRequest, Names, Objects, RemoveFrameworkRequest, RevisionRequest, RevisionText, RunQuery, RunReport,
+    Source, StackPlan, Summary, SummaryRequest, VolumeCopies, cluster_client::ClusterClient,
 };
 use mesarch_proto::stack::{
     ChangeReply, ChangeRequest, ListVolumesRequest, PlanRequest, RemoveVolumeReply, RemoveVolumeRequest,
@@ -122,6 +122,16 @@ impl Operator {
             request.freshness,
             |text: &RevisionText| &text.source,
             async |mut client| client.get_revision(request.clone()).await,
+        )
+        .await
+    }
+
+    /// Returns a run of a job with the numbers of its tasks, and one page of these tasks.
+    pub async fn run_report(&self, query: &RunQuery) -> Result<RunReport, OperatorError> {
+        self.read(
+            query.freshness,
+            |report: &RunReport| &report.source,
+            async |mut client| client.get_run(query.clone()).await,
         )
         .await
     }

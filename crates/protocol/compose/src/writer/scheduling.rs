@@ -52,12 +52,23 @@ impl Draft<'_> {
 
     fn job(&mut self, job: Job) {
         let overlap = Some(job.overlap()).filter(|overlap| *overlap != Overlap::Skip);
-        let Job { schedule, time_zone, overlap: _, start_within_ms, timeout_ms, max_attempts } = job;
+        let Job {
+            schedule,
+            time_zone,
+            overlap: _,
+            start_within_ms,
+            timeout_ms,
+            max_attempts,
+            max_concurrent,
+            retry_unreachable,
+        } = job;
         self.set("x-mesarch.schedule", non_empty(schedule));
         self.set("x-mesarch.time_zone", non_empty(time_zone));
         self.set("x-mesarch.overlap", overlap.map(|overlap| overlap.as_str_name().to_lowercase()));
         self.set("x-mesarch.start_within", start_within_ms.map(duration));
         self.set("x-mesarch.timeout", timeout_ms.map(duration));
+        self.set("x-mesarch.max_concurrent", max_concurrent);
+        self.set("x-mesarch.retry_unreachable", retry_unreachable);
         self.set("deploy.restart_policy.max_attempts", max_attempts);
     }
 

@@ -96,6 +96,15 @@ fn a_service_gets_all_its_names_except_templates() {
 }
 
 #[test]
+fn only_attempts_that_the_file_asks_for_may_overlap_an_unreachable_one() {
+    for (fields, expected) in [("", Some(false)), ("restart: 'on-failure:2'", None)] {
+        let dependent = "b: { image: i, depends_on: { a: { condition: service_completed_successfully } } }";
+        let file = read(&format!("a: {{ image: i, {fields} }}, {dependent}"), "");
+        assert_eq!(file.definition.services[0].job.as_ref().unwrap().retry_unreachable, expected);
+    }
+}
+
+#[test]
 fn a_service_joins_the_external_networks_that_it_names_or_else_the_default_one() {
     let top = "networks: { default: { external: true, name: all }, key: { external: true }, \
                old: { external: { name: early } }, own: { name: private } }";

@@ -12,13 +12,13 @@ use mesarch_proto::{
 };
 use mesarch_services_core::{check_text, explain, next_run, restart_time};
 use mesarch_state::model::stack::{
-    Event, EventKind, Instance, Revision, Run, RunState, Slot, SlotId, VolumeUse, WaitReason,
+    Event, EventKind, Instance, Revision, Run, RunState, Service, Slot, SlotId, VolumeUse, WaitReason,
 };
 use mesarch_types::{
     AgentCondition, AgentId, TaskId, TaskState, WallMillis, data::VolumeId, text::first_few,
 };
 
-use super::{ServiceRow, StackRow, instances_by_slot};
+use super::{ServiceRow, StackRow, instances_by_slot, runs};
 use crate::{
     StackState, View,
     format::{MINUTE_MS, agreeing, counted, duration, precise_duration, shortened, utc},
@@ -123,8 +123,9 @@ impl StackRow {
         Some(self.with_detail(format!("failed{times}"), &end.message))
     }
 
-    fn run_message(&self, run: &Run) -> StackRun {
+    pub(super) fn run_message(&self, job: &Service, run: &Run) -> StackRun {
         let state = match run.state {
+            RunState::Running if run.is_queued() => stack_run::State::Queued,
             RunState::Running => stack_run::State::Running,
             RunState::Succeeded => stack_run::State::Succeeded,
             RunState::Failed => stack_run::State::Failed,
@@ -141,6 +142,7 @@ impl StackRow {
             start_time: seconds(run.start_time),
             end_time: run.end_time.map(seconds),
             task_id: self.detail(run.last_task.as_ref()),
+            tasks: Some(runs::counts(job, run)),
         }
     }
 }
@@ -187,6 +189,9 @@ impl View {
     /// Explains the state of a stack. Empty if it needs no explanation.
     pub fn stack_reason(&self, row: &StackRow) -> String {
         let is_cause = |service: &&ServiceRow| {
+            if row.state == StackState::Queued {
+                return service.record.active_runs().next().is_some();
+            }
             service.state() == row.state
                 && (row.state != StackState::Running
                     || service.record.is_stopped
@@ -232,7 +237,7 @@ impl View {
             summary: summary.join("; "),
             schedule: spec.schedule().map(|(schedule, _)| schedule.to_owned()).unwrap_or_default(),
             next_run_time: next.map(|(time, _)| seconds(time)),
-            runs: record.runs.iter().map(|run| row.run_message(run)).collect(),
+            runs: record.runs.iter().map(|run| row.run_message(record, run)).collect(),
             slots: Vec::new(),
             is_stopped: record.is_stopped,
             is_degraded: service.lacks_instances(),
@@ -261,7 +266,7 @@ impl View {
         };
         parts.extend(service.failed_run().or(record.runs.last()).and_then(result));
         let active = record.active_runs().last();
-        parts.extend(active.map(|run| format!("run {} started {}", run.number, self.ago(run.start_time))));
+        parts.extend(active.map(|run| self.progress_text(run)));
         parts.extend(self.obstacle(row, service));
         parts.extend(row.completion_text(service));
         if parts.is_empty() && !spec.published.is_empty() {
@@ -275,6 +280,16 @@ impl View {
             }));
         }
         parts
+    }
+
+    fn progress_text(&self, run: &Run) -> String {
+        let tasks = &run.tasks;
+        let verb = if run.is_queued() { "queued" } else { "active, submitted" };
+        let text = format!("run {} {verb} {}", run.number, self.ago(run.start_time));
+        if tasks.total <= 1 {
+            return text;
+        }
+        format!("{text}; {} of {} tasks succeeded, {} failed", tasks.succeeded, tasks.total, tasks.failed)
     }
 
     fn rollout_text(&self, row: &StackRow, service: &ServiceRow) -> Option<String> {
@@ -311,7 +326,11 @@ impl View {
         let first_waiting = || record.slots.iter().find(|(_, slot)| waits(slot)).map(|(id, _)| id);
         let id = service.missing.first().or_else(first_waiting)?;
         let slot = record.slots.get(id)?;
-        let text = match record.instances.values().find(|instance| instance.slot == *id) {
+        let text = match record
+            .instances
+            .values()
+            .find(|instance| instance.slot == *id && !instance.is_given_up())
+        {
             Some(instance) if instance.is_healthy == Some(false) => "its health check fails".to_owned(),
             Some(instance) if slot.wait.is_none() && !instance.is_reachable => {
                 "its agent does not answer".to_owned()
@@ -321,7 +340,11 @@ impl View {
             }
             _ => row.wait_text(self, service, *id, slot),
         };
-        Some(format!("slot {}: {text}", id.number))
+        if service.is_job() {
+            Some(format!("index {}: {text}", id.index()))
+        } else {
+            Some(format!("slot {}: {text}", id.number))
+        }
     }
 
     /// A view is used for several seconds, so it cannot count them.
@@ -348,7 +371,7 @@ impl View {
         let mut texts = BTreeMap::new();
         for (id, slot) in record.slots.iter().filter(|_| service.rollout != Rollout::Removing) {
             let mut instances = by_slot.get(id).into_iter().flatten();
-            // A job replaces no unreachable instance.
+            // A job replaces an unreachable instance only after it has given it up.
             let is_filled = instances.any(|(_, instance)| {
                 (instance.is_reachable || service.is_job()) && instance.retirement.is_none()
             });
@@ -369,10 +392,11 @@ impl View {
         messages
     }
 
-    fn slot_on(&self, id: SlotId, agent: Option<&AgentId>) -> StackSlot {
+    fn slot_on(&self, service: &ServiceRow, id: SlotId, agent: Option<&AgentId>) -> StackSlot {
         StackSlot {
             slot: id.number,
             run: id.run,
+            is_in_array: service.record.is_array(),
             agent_id: agent.map(AgentId::to_string).unwrap_or_default(),
             hostname: agent.map_or("", |agent| self.state.host_of(agent)).to_owned(),
             ..StackSlot::default()
@@ -438,7 +462,7 @@ impl View {
             ports: instance.ports.iter().copied().map(u32::from).collect(),
             failures: slot.map_or(0, |slot| slot.failures),
             is_awaited,
-            ..self.slot_on(instance.slot, Some(&instance.agent))
+            ..self.slot_on(service, instance.slot, Some(&instance.agent))
         }
     }
 
@@ -472,6 +496,7 @@ impl View {
                 Some((WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart, _))
             ),
             ..self.slot_on(
+                service,
                 id,
                 slot.agent
                     .as_ref()

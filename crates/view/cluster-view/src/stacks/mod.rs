@@ -6,6 +6,7 @@
 mod messages;
 mod problems;
 mod revisions;
+mod runs;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -104,7 +105,7 @@ impl ServiceRow {
         }
         let has_slot = self.record.slots.contains_key(&instance.slot);
         if self.is_job() {
-            return has_slot;
+            return has_slot && !instance.is_given_up();
         }
         // Operators scale a service to 0 before they copy its data.
         let writes_data = self.spec.template.writes_data || instance.keeps_anonymous_volumes;
@@ -173,6 +174,12 @@ impl ServiceRow {
     }
 }
 
+/// Returns true if a stack has only jobs, and their active runs have launched nothing yet.
+fn is_queued(services: &[ServiceRow]) -> bool {
+    let mut runs = services.iter().flat_map(|service| service.record.active_runs()).peekable();
+    services.iter().all(ServiceRow::is_job) && runs.peek().is_some() && runs.all(Run::is_queued)
+}
+
 fn instances_by_slot(service: &Service) -> BTreeMap<SlotId, Vec<(&TaskId, &Instance)>> {
     let mut by_slot = BTreeMap::<_, Vec<_>>::new();
     for (id, instance) in &service.instances {
@@ -215,6 +222,7 @@ impl View {
             _ if stack.is_removing => StackState::Removing,
             _ if stack.pause.is_some() => StackState::Paused,
             StackState::Running if stack.has_ended() => StackState::Ended,
+            StackState::Running if is_queued(&services) => StackState::Queued,
             state => state,
         };
         StackRow { stack: stack.clone(), state, services, shows_instances: self.shows_instances(stack) }
@@ -292,14 +300,20 @@ impl View {
         instances: &[(&TaskId, &Instance)],
     ) -> bool {
         use WaitReason::*;
-        // The other obstacles of a run end it at its deadline.
+        let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
+        // A job that only lacks room waits for its turn. In the queue, no failure reports other
+        // obstacles.
         if service.is_job() {
-            return instances.iter().any(|(_, instance)| !instance.is_reachable);
+            let is_stuck = slot.wait.is_some_and(|(reason, since)| {
+                let lacks_room = matches!(reason, LimitPerAgent | Resources | Ports | Quota | TeamShare);
+                reason.is_unplaceable() && !lacks_room && age_ms(since) > service.spec.update.deadline.0
+            });
+            return is_stuck
+                || instances.iter().any(|(_, instance)| !instance.is_reachable && !instance.is_given_up());
         }
         if has_several_copies(slot) || stalls_machines(slot) || matches!(slot.wait, Some((Consent, _))) {
             return true;
         }
-        let age_ms = |since: Millis| self.built.0.saturating_sub(self.wall_time(since).0);
         let policy = service.spec.update;
         let is_crashing = slot.failures >= CRASH_LOOP_FAILURES;
         let ready = instances.iter().filter(|(_, instance)| instance.is_ready());

@@ -20,7 +20,9 @@ pub(super) fn revision_path(stack: &str, number: u32) -> String {
 fn problem(error: QueryError) -> Problem {
     let kind = match &error {
         QueryError::HiddenDefinition => ProblemKind::NotAllowed,
-        QueryError::NotFound(..) | QueryError::UnknownRevision(..) => ProblemKind::NotFound,
+        QueryError::NotFound(..) | QueryError::UnknownRevision(..) | QueryError::UnknownRun(..) => {
+            ProblemKind::NotFound
+        }
         QueryError::Invalid(_) | QueryError::Ambiguous(_) => ProblemKind::Invalid,
     };
     Problem::new(kind, error)

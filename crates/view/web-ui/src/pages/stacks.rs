@@ -8,6 +8,7 @@ use mesarch_proto::cluster::{
     Stack, StackSlot, stack_event, stack_run::State as RunState, stack_slot::State as SlotState,
 };
 use mesarch_state::model::stack::Pause;
+use mesarch_types::text::slot_label;
 use mesarch_types::{WallMillis, text::first_few};
 
 use super::{revision::revision_path, service::slot_ports};
@@ -40,6 +41,7 @@ pub(super) fn stack_link(name: &str) -> Markup {
 pub(super) fn stack_status(state: StackState) -> Markup {
     let tone = match state {
         StackState::Running => Tone::Run,
+        StackState::Queued => Tone::Wait,
         StackState::Updating => Tone::Wait,
         StackState::Degraded | StackState::Paused => Tone::Warn,
         StackState::Failed => Tone::Bad,
@@ -64,6 +66,7 @@ fn slot_status(state: SlotState) -> Markup {
 fn run_status(state: RunState) -> Markup {
     let tone = match state {
         RunState::Running => Tone::Run,
+        RunState::Queued => Tone::Wait,
         RunState::Succeeded => Tone::Done,
         RunState::Failed => Tone::Bad,
         RunState::Skipped | RunState::Missed => Tone::Warn,
@@ -243,7 +246,7 @@ impl PageContext {
             @for (name, slot) in &shown {
                 tr {
                     td.name {
-                        (self.instance_link(stack, &slot.task_id, &format!("{name}.{}", slot.slot)))
+                        (self.instance_link(stack, &slot.task_id, &slot_label(name, slot.slot, slot.is_in_array)))
                         @if slot.run > 0 { " " small { "run " (slot.run) } }
                     }
                     td { (slot_status(slot.state())) }

@@ -69,6 +69,8 @@ pub(crate) fn job(schedule: Option<&str>) -> ServiceSpec {
         start_within: Millis::ZERO,
         timeout: None,
         max_attempts: 1,
+        max_concurrent: 1000,
+        retry_unreachable: true,
     };
     ServiceSpec { job: Some(job), ..service(1) }
 }
@@ -391,9 +393,10 @@ fn a_failed_run_lasts_until_a_success_and_an_omitted_one_until_a_start() {
     shop.act([EndRun(2, RunState::Succeeded, String::new())]);
     for (ms, state) in [(1, RunState::Missed), (2, RunState::Skipped)] {
         shop.act([OmitRun(WallMillis(NOW.0 + ms), state, String::new())]);
-        shop.expect(StackState::Running, Rollout::Done, &[Code::RunMissed]);
+        let stack_state = if state == RunState::Missed { StackState::Running } else { StackState::Queued };
+        shop.expect(stack_state, Rollout::Done, &[Code::RunMissed]);
         shop.act([StartRun(None)]);
-        shop.expect(StackState::Running, Rollout::Done, &[]);
+        shop.expect(StackState::Queued, Rollout::Done, &[]);
     }
 }
 
@@ -406,7 +409,7 @@ fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
             shop.view_after(0).list(&request, &healthy()).unwrap().stacks.len()
         };
         shop.act([StartRun(None)]);
-        shop.expect(StackState::Running, Rollout::Updating, &[]);
+        shop.expect(StackState::Queued, Rollout::Updating, &[]);
         assert_eq!(listed(&shop, false), 1);
         shop.act([EndRun(1, RunState::Failed, "boom".into()), FailRollout("boom".into())]);
         shop.expect(
@@ -675,6 +678,46 @@ fn the_name_of_an_instance_means_the_successor_of_a_silent_one() {
     shop.cluster.lose(&old_agent);
     assert_eq!(find(&shop, "shop_web.1"), new.as_str());
     assert_eq!(find(&shop, old.as_str()), old.as_str());
+}
+
+#[test]
+fn a_queued_job_is_a_problem_only_if_it_lacks_more_than_room() {
+    for (reason, problems) in [(WaitReason::Resources, &[][..]), (WaitReason::Constraints, &MISSING[..])] {
+        let mut shop = Shop::new(job(None), false);
+        shop.act([StartRun(None), SetWait(SlotId::of_task(1, 0), Some(reason))]);
+        assert_eq!(shop.web().runs[0].state(), cluster::stack_run::State::Queued);
+        assert_contains(&shop.get().reason, "run 1 queued just now; index 0: ");
+        assert_eq!(shop.problems_after(86_400), problems);
+    }
+}
+
+#[test]
+fn the_report_of_a_run_counts_and_filters_its_tasks() {
+    use cluster::run_task::State;
+    let mut shop = Shop::new(ServiceSpec { replicas: Some(20), ..job(None) }, false);
+    shop.act([StartRun(None)]);
+    let lost = shop.launch(Some(true));
+    shop.cluster.lose(&shop.agent);
+    shop.act([GiveUp(lost.clone())]);
+    let report = |state: State| {
+        let query = cluster::RunQuery {
+            stack: "shop".into(),
+            job: "web".into(),
+            limit: 2,
+            state: state.into(),
+            ..Default::default()
+        };
+        shop.view_after(0).run_report(&query).unwrap()
+    };
+
+    let failed = report(State::Failed);
+    let counts = cluster::RunCounts { total: 20, queued: 19, failed: 1, ..Default::default() };
+    assert_eq!((failed.run.unwrap().tasks, failed.tasks.len()), (Some(counts), 1));
+    assert_eq!((failed.tasks[0].index, failed.tasks[0].attempts), (0, 1));
+    assert_eq!(failed.tasks[0].instance.as_ref().unwrap().id, lost.as_str());
+
+    let queued = report(State::Queued);
+    assert_eq!((queued.tasks[0].index, queued.next_index), (1, Some(3)));
 }
 
 #[test]

@@ -15,8 +15,8 @@ use crate::{
     model::{
         Connection,
         stack::{
-            ACTIVE_RUNS_MAX, Location, Overlap, Pause, Phase, REPLICAS_MAX, Receipt, Revision, RunRequest,
-            RunState, Service, ServiceSpec, Stack,
+            ACTIVE_RUNS_MAX, Location, Overlap, Pause, Phase, Receipt, Revision, RunRequest, RunState,
+            RunTasks, Service, ServiceSpec, Stack,
         },
     },
     outcome::{Outcome, StackError},
@@ -257,12 +257,12 @@ impl Stack {
     /// Asks for the rollout of a service's newest definition. Its number of replicas applies at once.
     fn roll_out_newest(&mut self, at: CommandStamp, name: &str) -> Option<()> {
         let revision = self.revision();
-        let replicas = self.spec(name, self.revision())?.replicas;
+        let spec = self.spec(name, revision)?.clone();
 
         let service = self.service_mut(name)?;
         service.request_rollout(at, revision);
         service.earlier_replicas = service.earlier_replicas.or(service.completed.map(|_| service.replicas));
-        service.replicas = replicas.unwrap_or(service.replicas).min(REPLICAS_MAX);
+        service.replicas = spec.replicas.unwrap_or(service.replicas).min(spec.replicas_max());
         self.resize(name);
         Some(())
     }
@@ -342,14 +342,15 @@ impl Stack {
     }
 
     fn scale(&mut self, at: CommandStamp, name: &str, replicas: u32) -> Result<(), StackError> {
-        if self.running_spec("service", name)?.is_global {
+        let spec = self.running_spec("service", name)?;
+        if spec.is_global {
             return Err(StackError::Global(name.to_owned()));
         }
-        if replicas > REPLICAS_MAX {
+        if replicas > spec.replicas_max() {
             return Err(StackError::Limit {
                 what: "replicas",
                 value: replicas as usize,
-                max: REPLICAS_MAX as usize,
+                max: spec.replicas_max() as usize,
             });
         }
 
@@ -407,6 +408,7 @@ impl Stack {
             return Err(StackError::NoReplicas(job.to_owned()));
         }
 
+        let inherited = if request.only_failed { Some(self.tasks_of_rerun(job)?) } else { None };
         match overlap {
             Overlap::Skip if !active.is_empty() => return Err(StackError::RunActive(active[0])),
             Overlap::Replace => self.stop_runs(at, job, None, "replaced by a newer run")?,
@@ -421,7 +423,7 @@ impl Stack {
         }
 
         let job = job.to_owned();
-        self.start_requested_run(at, &job, request).ok_or(StackError::NotRolledOut(job))
+        self.start_requested_run(at, &job, request, inherited).ok_or(StackError::NotRolledOut(job))
     }
 
     pub(super) fn start_requested_run(
@@ -429,8 +431,9 @@ impl Stack {
         at: CommandStamp,
         job: &str,
         request: RunRequest,
+        inherited: Option<RunTasks>,
     ) -> Option<u32> {
-        let number = self.start_run(at, job, None)?;
+        let number = self.start_run(at, job, None, inherited)?;
         let run = self.service_mut(job)?.runs.last_mut()?;
         run.request = if request.changes_task() { Some(request) } else { None };
         Some(number)
@@ -493,7 +496,10 @@ impl State {
                 if let Some(Location::Local(agent)) = &service.unbound_copy {
                     service.unbound_copy = Some(Location::Restored(agent.clone()));
                 }
-                // A slot of a run may have had its attempts since the backup.
+                // The tasks of a run may have had their attempts since the backup.
+                for run in &mut service.runs {
+                    run.tasks.skip_rest();
+                }
                 for slot in service.slots_mut() {
                     slot.attempts = u32::MAX;
                 }

@@ -12,7 +12,7 @@ use mesarch_proto::{
 use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Reason, TaskState, data::MountRefusal};
 use prost::Message;
 
-use super::{interruptions, stalls};
+use super::{interruptions, runs::container_of, stalls};
 use crate::{
     apply_context::ApplyContext,
     change::Change,
@@ -316,6 +316,11 @@ impl Stack {
 
         let service = self.service_mut(name)?;
         service.instances.remove(id);
+        // Its attempt was counted, and its slot may have a successor.
+        if instance.is_given_up() {
+            return Some((EventKind::Ended, "ended after it was given up".to_owned()));
+        }
+
         service.reset_backoff(at, &instance);
         service.reset_stalls(at.now, &instance);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
@@ -353,8 +358,11 @@ impl Stack {
             tried_agents,
             seeks_path,
             refusal,
+            container: container_of(task),
         });
-        service.count_result(&spec, &instance, task, &message)
+        let event = service.count_result(&spec, &instance, task, &message);
+        self.advance_job(name, &[instance.slot]);
+        event
     }
 }
 
@@ -419,7 +427,9 @@ impl Service {
     }
 
     fn reset_backoff(&mut self, at: CommandStamp, instance: &Instance) {
-        if instance.ready_since.is_some_and(|since| at.now.saturating_sub(since) >= BACKOFF_RESET)
+        // The failures of a task are part of its result.
+        if instance.slot.run == 0
+            && instance.ready_since.is_some_and(|since| at.now.saturating_sub(since) >= BACKOFF_RESET)
             && let Some(slot) = self.slot_mut(instance.slot)
         {
             slot.reset_failures();

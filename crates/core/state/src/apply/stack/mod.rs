@@ -10,6 +10,7 @@ mod interruptions;
 mod limits;
 mod one_off;
 mod places;
+mod runs;
 mod stalls;
 mod step;
 mod volumes;
@@ -22,7 +23,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     model::stack::{
-        Event, EventKind, Fingerprint, Phase, Rollout, Run, RunState, Service, Slot, SlotId, Stack,
+        Event, EventKind, Fingerprint, Phase, Rollout, Run, RunState, RunTasks, Service, Slot, SlotId, Stack,
     },
 };
 
@@ -50,6 +51,7 @@ impl ApplyContext<'_> {
     /// Stores a stack after a change or a step.
     fn put_stack(&mut self, mut stack: Stack) {
         self.settle_anonymous_volumes(&mut stack);
+        stack.advance_runs();
         stack.version = self.epoch();
         let name = stack.name.clone();
         self.state.stacks.insert(name.clone(), Arc::new(stack));
@@ -89,7 +91,8 @@ impl Stack {
     /// Adds an event about an instance.
     fn record_instance(&mut self, at: CommandStamp, kind: EventKind, task: &TaskId, host: &str, text: &str) {
         if let Some((service, slot, _)) = self.parse_task_id(task) {
-            self.record(at, kind, service, Some(task.clone()), format!("{service}.{slot} on {host}: {text}"));
+            let message = format!("{} on {host}: {text}", self.slot_label(service, slot));
+            self.record(at, kind, service, Some(task.clone()), message);
         }
     }
 
@@ -143,7 +146,7 @@ impl Stack {
 
         service.slots.retain(|slot, _| slot.number <= service.replicas);
         if !service.is_stopped {
-            service.add_replicas(0);
+            service.add_replicas();
         }
     }
 
@@ -162,18 +165,29 @@ impl Stack {
             end_time: None,
             last_task: None,
             request: None,
+            tasks: RunTasks::default(),
         });
         service.last_scheduled = scheduled.unwrap_or(service.last_scheduled);
         Some(number)
     }
 
-    /// Starts a run, and returns its number. The scheduler adds the slots of a global job.
-    fn start_run(&mut self, at: CommandStamp, job: &str, scheduled: Option<WallMillis>) -> Option<u32> {
+    /// Starts a run, and returns its number. A rerun has `inherited` tasks. The scheduler adds the slots of a
+    /// global job.
+    fn start_run(
+        &mut self,
+        at: CommandStamp,
+        job: &str,
+        scheduled: Option<WallMillis>,
+        inherited: Option<RunTasks>,
+    ) -> Option<u32> {
         let number = self.add_run(at, job, scheduled)?;
         if !self.current_spec(job)?.is_global {
-            self.service_mut(job)?.add_replicas(number);
+            let service = self.service_mut(job)?;
+            let tasks = inherited.unwrap_or_else(|| RunTasks::new(service.replicas));
+            service.run_mut(number)?.tasks = tasks;
+            self.advance_job(job, &[]);
         }
-        self.record_progress(at, job, &format!("run {number} started"));
+        self.record_progress(at, job, &format!("run {number} queued"));
         Some(number)
     }
 
@@ -194,11 +208,16 @@ impl Stack {
         run.end_time = Some(at.wall);
         run.request = None;
         let mut unfinished = service.slots.iter().filter(|(id, slot)| id.run == number && !slot.is_complete);
-        if let Some(end) = unfinished.next().and_then(|(_, slot)| slot.last_end.as_ref()) {
+        if let Some((_, failure)) = run.tasks.first_failure() {
+            run.last_task = Some(failure.task.clone());
+        } else if let Some(end) = unfinished.next().and_then(|(_, slot)| slot.last_end.as_ref()) {
             run.last_task = Some(end.task.clone());
         }
 
         let revision = run.revision;
+        if !run.tasks.results.is_empty() {
+            service.drop_results_except(number);
+        }
         service.slots.retain(|slot, _| slot.run != number);
         if service.runs.len() - service.active_runs().count() > RUNS_KEPT {
             let oldest =
@@ -242,9 +261,9 @@ impl Service {
         self.succeeded.drain(..self.succeeded.len().saturating_sub(RUNS_KEPT));
     }
 
-    fn add_replicas(&mut self, run: u32) {
+    fn add_replicas(&mut self) {
         for number in 1..=self.replicas {
-            self.slots.entry(SlotId { run, number }).or_default();
+            self.slots.entry(SlotId { run: 0, number }).or_default();
         }
     }
 

@@ -40,7 +40,7 @@ impl Stack {
         let job = one_off_name(&name, self.next_event());
         let record = Service { revision, replicas: 1, one_off, ..Service::default() };
         self.services.insert(job.clone(), Arc::new(record));
-        self.start_requested_run(at, &job, request).ok_or_else(not_rolled_out)
+        self.start_requested_run(at, &job, request, None).ok_or_else(not_rolled_out)
     }
 
     /// Refuses a change that starts a service while one of its commands writes its data, such as the upgrade
@@ -112,6 +112,8 @@ fn one_off_spec(spec: &ServiceSpec) -> Option<ServiceSpec> {
         start_within: Millis::ZERO,
         timeout: None,
         max_attempts: 1,
+        max_concurrent: 1,
+        retry_unreachable: false,
     };
     Some(ServiceSpec {
         template,

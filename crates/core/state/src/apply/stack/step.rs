@@ -123,6 +123,9 @@ impl ApplyContext<'_> {
             }
             ServiceAction::AddSlots(slots) => {
                 for (id, agent) in slots {
+                    if let Some(run) = service.run_mut(id.run) {
+                        run.tasks.total = run.tasks.total.max(id.number);
+                    }
                     service.slots.insert(id, Arc::new(Slot { agent: Some(agent), ..Slot::default() }));
                 }
             }
@@ -133,12 +136,15 @@ impl ApplyContext<'_> {
                 service.slot_mut(id).ok_or(UNKNOWN)?.wait = reason.map(|reason| (reason, at.now));
             }
             ServiceAction::Retire(task, reason) => self.retire(stack, &task, reason)?,
+            ServiceAction::GiveUp(task) => {
+                require(self.give_up_instance(stack, &task).is_some(), "a task is no longer unreachable")?;
+            }
             ServiceAction::StartRun(scheduled) => {
                 if let Some(time) = scheduled {
                     require_new_time(time)?;
                 }
                 require(service.active_runs().count() < ACTIVE_RUNS_MAX, "too many runs are active")?;
-                stack.start_run(at, name, scheduled).ok_or(UNKNOWN)?;
+                stack.start_run(at, name, scheduled, None).ok_or(UNKNOWN)?;
             }
             ServiceAction::OmitRun(time, state, reason) => {
                 require_new_time(time)?;
@@ -395,6 +401,9 @@ impl ApplyContext<'_> {
         };
 
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
+        if let Some(run) = service.run_mut(slot.run) {
+            run.tasks.has_launched = true;
+        }
         let slot = service.slot_mut(slot).ok_or(UNKNOWN)?;
         // The place does not shrink here, so that a rollback finds its room.
         let held =

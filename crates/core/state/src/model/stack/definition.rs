@@ -470,12 +470,18 @@ pub struct JobSpec {
     /// The longest delay of a scheduled run.
     #[n(3)]
     pub start_within: Millis,
-    /// The longest duration of a run.
+    /// The longest duration of each attempt if the job waits in the queue, and else of a run.
     #[n(4)]
     pub timeout: Option<Millis>,
     /// Number of instances that a slot may use in one run.
     #[n(5)]
     pub max_attempts: u32,
+    /// Maximum number of a run's tasks that have a slot at once, unless the job is global.
+    #[n(6)]
+    pub max_concurrent: u32,
+    /// True if a task that was given up may use its further attempts.
+    #[n(7)]
+    pub retry_unreachable: bool,
 }
 
 /// Handling of a new run while another one is active.
@@ -494,6 +500,11 @@ pub enum Overlap {
 }
 
 impl ServiceSpec {
+    /// Maximum number of replicas.
+    pub fn replicas_max(&self) -> u32 {
+        if self.job.is_some() { super::RUN_TASKS_MAX } else { super::REPLICAS_MAX }
+    }
+
     /// Returns true if two instances of a slot never run together.
     pub fn is_always_stop_first(&self) -> bool {
         self.update.stop_first || self.template.writes_data || self.job.is_some()

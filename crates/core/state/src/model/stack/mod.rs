@@ -10,6 +10,7 @@ mod consent;
 mod definition;
 mod removed;
 mod run_request;
+mod run_tasks;
 mod service;
 mod since_backup;
 mod volume;
@@ -20,8 +21,9 @@ use std::{
 };
 
 use mesarch_types::{
-    AgentId, Epoch, FrameworkId, Millis, Resources, Role, TaskId, WallMillis, cbor, data::VolumeId,
-    text::split_instance_id,
+    AgentId, Epoch, FrameworkId, Millis, Resources, Role, TaskId, WallMillis, cbor,
+    data::VolumeId,
+    text::{slot_label, split_instance_id},
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
@@ -34,6 +36,7 @@ pub use definition::{
 };
 pub(crate) use removed::RemovedStack;
 pub use run_request::RunRequest;
+pub use run_tasks::{RunTasks, TaskResult};
 pub use service::{
     Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls,
     StopReason, WaitReason,
@@ -50,7 +53,14 @@ use crate::{
 pub const STACKS_MAX: usize = 1000;
 /// Maximum size of all stacks in bytes; see [`Stack::bytes`]. It has the same shares.
 pub const STACKS_BYTES_MAX: usize = 64 << 20;
-/// Maximum number of replicas of a service.
+/// Maximum number of stacks of `mesarch run --detach`. It has the same shares. These stacks count for no
+/// other limit, so a full queue keeps nobody from deploying.
+pub const DETACHED_RUNS_MAX: usize = 8000;
+/// Maximum size of those stacks in bytes.
+pub const DETACHED_RUNS_BYTES_MAX: usize = 256 << 20;
+/// Maximum number of tasks in a run of a replicated job.
+pub const RUN_TASKS_MAX: u32 = 10_000;
+/// Maximum number of replicas of a service, and of the tasks of a run that are active at once.
 pub const REPLICAS_MAX: u32 = 1000;
 /// Maximum number of active runs of a job.
 pub const ACTIVE_RUNS_MAX: usize = 10;
@@ -104,7 +114,7 @@ pub struct Stack {
     /// Idempotency keys and results of the newest changes, oldest first.
     #[cbor(n(13), with = "cbor")]
     pub receipts: Vec<Arc<(String, Receipt)>>,
-    /// Size of the revisions, and a fixed amount for each slot.
+    /// Size of the revisions, and a fixed amount for each slot and result.
     #[n(14)]
     pub bytes: u64,
     /// The data whose loss requests have allowed since the last restore. Tasks without a record may stop
@@ -311,7 +321,7 @@ impl Stack {
                 self.current_spec(name).is_some_and(|spec| spec.job.is_some() && spec.schedule().is_none());
             is_one_off
                 && service.next.is_none()
-                && service.instances.is_empty()
+                && service.instances.values().all(|instance| instance.is_given_up())
                 && service.active_runs().next().is_none()
         })
     }
@@ -354,6 +364,11 @@ impl Stack {
         Some((service, slot, Fingerprint(fingerprint)))
     }
 
+    /// Names a slot in messages.
+    pub fn slot_label(&self, service: &str, number: u32) -> String {
+        slot_label(service, number, self.services.get(service).is_some_and(|job| job.is_array()))
+    }
+
     /// The name of a task's service, and its record.
     pub fn instance<'a>(&self, id: &'a TaskId) -> Option<(&'a str, &Arc<Instance>)> {
         let (service, ..) = self.parse_task_id(id)?;
@@ -370,6 +385,11 @@ impl State {
     /// All stacks, by name.
     pub fn stacks(&self) -> impl Iterator<Item = &Arc<Stack>> {
         self.stacks.values()
+    }
+
+    /// Number of stacks.
+    pub fn stack_count(&self) -> usize {
+        self.stacks.len()
     }
 
     /// The stack to which a framework belongs.

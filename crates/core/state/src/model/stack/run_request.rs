@@ -22,6 +22,10 @@ pub struct RunRequest {
     #[serde(serialize_with = "json::message::<Environment, _>")]
     #[cbor(n(2), with = "cbor")]
     pub environment: Bytes,
+    /// True if only the tasks run that have not succeeded in the job's last run.
+    #[cbor(n(3), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "cbor::is_default")]
+    pub only_failed: bool,
 }
 
 impl From<&str> for RunRequest {
@@ -40,6 +44,7 @@ impl RunRequest {
     pub(crate) fn summary(&self) -> String {
         let variables = Environment::decode(self.environment.clone()).unwrap_or_default().variables;
         let mut words = vec![self.service.as_str()];
+        words.extend(self.only_failed.then_some("--failed"));
         words.extend(variables.iter().flat_map(|variable| ["-e", variable.name.as_str()]));
         words.extend((!self.command.is_empty()).then_some("--"));
         words.extend(self.command.iter().map(String::as_str));
@@ -84,6 +89,7 @@ mod tests {
             service: "web".into(),
             command: vec!["echo".into(), "a\nb".into()],
             environment: Environment { variables: vec![day] }.encode_to_vec().into(),
+            only_failed: false,
         };
         assert_eq!(request.summary(), "web -e DAY -- echo a b");
         assert_eq!(RunRequest::from("report").summary(), "report");

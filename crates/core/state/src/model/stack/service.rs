@@ -6,7 +6,7 @@ use mesarch_types::{AgentId, Millis, Resources, TaskId, WallMillis, cbor, data::
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::{Fingerprint, Location, RunRequest, ServiceSpec};
+use super::{Fingerprint, Location, RunRequest, RunTasks, ServiceSpec};
 
 /// A service or job. The record outlasts its definition until its instances have ended.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
@@ -21,13 +21,13 @@ pub struct Service {
     /// repeat a script. The next rollout then counts as a first start.
     #[n(2)]
     pub completed: Option<u32>,
-    /// Number of slots of the service or of each run, unless the service is global.
+    /// Number of slots of the service, or of tasks in each run, unless the service is global.
     #[n(3)]
     pub replicas: u32,
     /// The newest rollout.
     #[n(4)]
     pub rollout: Rollout,
-    /// The slots of the service, or of all active runs.
+    /// The slots of the service, or of the active tasks of its runs.
     #[cbor(n(5), with = "cbor")]
     pub slots: BTreeMap<SlotId, Arc<Slot>>,
     /// The instances that have not ended, also unreachable ones.
@@ -99,6 +99,16 @@ impl Service {
             || ends.any(|end| end.has_run)
     }
 
+    /// The newest run that was neither skipped nor missed.
+    pub fn last_run_with_tasks(&self) -> Option<&Run> {
+        self.runs.iter().rfind(|run| run.tasks.total > 0)
+    }
+
+    /// Returns true for a job whose runs have several tasks.
+    pub fn is_array(&self) -> bool {
+        self.last_run_with_tasks().is_some_and(|run| run.tasks.total > 1)
+    }
+
     /// The runs that have not ended.
     pub fn active_runs(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().filter(|run| run.state == RunState::Running)
@@ -124,6 +134,18 @@ pub struct SlotId {
     pub number: u32,
 }
 
+impl SlotId {
+    /// The slot of a task of a run.
+    pub fn of_task(run: u32, index: u32) -> Self {
+        Self { run, number: index + 1 }
+    }
+
+    /// The index of the slot's task in its run, from 0.
+    pub fn index(self) -> u32 {
+        self.number.saturating_sub(1)
+    }
+}
+
 /// A position that an instance should fill.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
 pub struct Slot {
@@ -142,7 +164,8 @@ pub struct Slot {
     /// Number of instances that have failed in a row. It determines the restart delay.
     #[n(4)]
     pub failures: u32,
-    /// Number of instances that an agent has accepted, and that have failed.
+    /// Number of instances that an agent has accepted, and that have failed. `u32::MAX` forfeits all further
+    /// attempts.
     #[n(5)]
     pub attempts: u32,
     /// The last instance that has failed or succeeded.
@@ -197,6 +220,12 @@ impl Slot {
     /// no rollout and no run, and ends when an agent is tried again.
     pub fn seeks_path(&self) -> bool {
         self.last_failure().is_some_and(|end| end.seeks_path)
+    }
+
+    /// Number of attempts that the ended instances have used. Unlike `attempts`, it includes a success, and
+    /// omits the attempts that were forfeited.
+    pub fn used_attempts(&self) -> u32 {
+        self.attempts.min(self.failures).saturating_add(u32::from(self.is_complete))
     }
 
     pub(crate) fn reset_failures(&mut self) {
@@ -262,6 +291,9 @@ pub struct InstanceEnd {
     /// The reason why the agent has refused a mount, if it has.
     #[n(8)]
     pub refusal: Option<MountRefusal>,
+    /// Container of the instance, if the agent has reported one.
+    #[n(12)]
+    pub container: Option<String>,
 }
 
 /// The task in a slot.
@@ -319,6 +351,11 @@ pub struct Instance {
 }
 
 impl Instance {
+    /// Returns true if the instance no longer counts for its run, although it may still run.
+    pub fn is_given_up(&self) -> bool {
+        matches!(self.retirement, Some((StopReason::GivenUp, _)))
+    }
+
     /// Returns true if the instance may get requests.
     pub fn is_ready(&self) -> bool {
         self.ready_since.is_some() && self.retirement.is_none()
@@ -416,6 +453,16 @@ pub struct Run {
     /// The request of an active run that has its own command or variables.
     #[n(9)]
     pub request: Option<RunRequest>,
+    /// The progress and the results.
+    #[n(10)]
+    pub tasks: RunTasks,
+}
+
+impl Run {
+    /// Returns true if the run is active, and has launched nothing yet.
+    pub fn is_queued(&self) -> bool {
+        self.state == RunState::Running && !self.tasks.has_launched
+    }
 }
 
 /// State of a run.
@@ -425,10 +472,10 @@ pub enum RunState {
     /// The run has not ended.
     #[n(0)]
     Running,
-    /// All slots are complete.
+    /// All tasks have succeeded.
     #[n(1)]
     Succeeded,
-    /// A slot has used up its attempts, or the time is over.
+    /// A task has used up its attempts, or the time is over.
     #[n(2)]
     Failed,
     /// A user or a newer run has ended the run.
@@ -498,6 +545,12 @@ pub enum StopReason {
     #[error("the service was stopped")]
     #[n(20)]
     ServiceStopped,
+    #[error("it was given up while its agent was unreachable, and may still run there")]
+    #[n(30)]
+    GivenUp,
+    #[error("it has exceeded its timeout")]
+    #[n(31)]
+    TimeLimit,
 }
 
 impl StopReason {

@@ -33,6 +33,8 @@ fn service_spec(name: &str, choice: u8) -> ServiceSpec {
         start_within: Millis(1000),
         timeout: None,
         max_attempts: 1,
+        max_concurrent: 1000,
+        retry_unreachable: true,
     });
     spec
 }

@@ -362,6 +362,9 @@ impl Translator {
                 return Err(invalid("command: a run of a job has the job's command; use `run_once`").into());
             }
             Change::RunJob(run) => StackChange::RunJob(run_request(run, &owner.framework, &self.ring)?),
+            Change::RunOnce(run) if run.only_failed => {
+                return Err(invalid("only_failed: a command has no earlier run; use `run_job`").into());
+            }
             Change::RunOnce(run) if run.command.is_empty() => {
                 return Err(invalid("command: must have at least one word").into());
             }

@@ -37,7 +37,12 @@ pub(super) fn run_request(run: Run, framework: &FrameworkId, ring: &KeyRing) -> 
     secrets::seal(&mut task, framework.as_str(), ring, None);
 
     let environment = task.command.and_then(|command| command.environment).unwrap_or_default();
-    Ok(RunRequest { service, command: run.command, environment: environment.encode_to_vec().into() })
+    Ok(RunRequest {
+        service,
+        command: run.command,
+        environment: environment.encode_to_vec().into(),
+        only_failed: run.only_failed,
+    })
 }
 
 fn secret_variable(name: String, value: String) -> Variable {
@@ -95,6 +100,7 @@ mod tests {
             service: "web".into(),
             command: vec![word.into()],
             variables: [(name.into(), value.into())].into(),
+            only_failed: false,
         };
         assert_eq!(check_run(&run("ls", "DAY", "")), Ok(()));
         let variables = (0..=VARIABLES_MAX).map(|number| (format!("V{number}"), String::new())).collect();

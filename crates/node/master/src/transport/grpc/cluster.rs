@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesarch_proto::cluster::{
     DrainAgentReply, DrainAgentRequest, Events, EventsRequest, KillTasksReply, KillTasksRequest, ListRequest,
     NameRequest, Names, Objects, RemoveFrameworkReply, RemoveFrameworkRequest, RevisionRequest, RevisionText,
-    Summary, SummaryRequest, cluster_server::Cluster,
+    RunQuery, RunReport, Summary, SummaryRequest, cluster_server::Cluster,
 };
 use mesarch_state::command::DrainAgent;
 use mesarch_types::{Millis, valid_text_id};
@@ -64,6 +64,11 @@ impl Cluster for Service {
     ) -> Result<Response<RevisionText>, Status> {
         let caller = &context(&request)?.caller;
         respond(Reader { server: &self.server, caller }.revision(request.into_inner()).await)
+    }
+
+    async fn get_run(&self, request: Request<RunQuery>) -> Result<Response<RunReport>, Status> {
+        let caller = &context(&request)?.caller;
+        respond(Reader { server: &self.server, caller }.run(request.into_inner()).await)
     }
 
     async fn kill_tasks(

@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use mesarch_client::builders::framework;
 use mesarch_client::operator::Operator;
 use mesarch_client::v1::{TaskId, TaskStatus};
-use mesarch_proto::cluster::{Kind, ListRequest, Stack, Task, stack_run, stack_slot};
+use mesarch_proto::cluster::{Kind, ListRequest, Stack, Task, stack_run};
 use mesarch_proto::stack::{Definition, Job, Service, StopRuns, Update, change_request::Change};
 use mesarch_types::RUN_LABEL;
 use rustix::process::Signal;
@@ -119,14 +119,12 @@ fn stack_name(task_name: &str) -> String {
 }
 
 async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Result<Stack> {
-    use stack_slot::State::{Failed, Ready, Succeeded};
     let mut reasons = Reasons::default();
     loop {
         let stack = follower.next_existing().await?;
         let job = service_of(&stack, JOB)?;
-        let started = job.slots.iter().filter(|slot| matches!(slot.state(), Ready | Succeeded | Failed));
-        // A caller who may not see tasks gets no slots.
-        let have_all_started = started.count().max(job.ready as usize) >= usize::from(arguments.tasks);
+        let counts = job.runs.first().and_then(|run| run.tasks).unwrap_or_default();
+        let have_all_started = job.ready + counts.succeeded + counts.failed >= u32::from(arguments.tasks);
         let has_run_ended = job.runs.iter().any(|run| run.end_time.is_some());
         if have_all_started || has_run_ended {
             return Ok(stack);

@@ -38,7 +38,12 @@ fn parse_variable(text: &str) -> Result<(String, String), String> {
 
 impl RunFlags {
     pub(super) fn into_run(self, service: &str) -> Run {
-        Run { service: service.to_owned(), command: self.command, variables: self.env.into_iter().collect() }
+        Run {
+            service: service.to_owned(),
+            command: self.command,
+            variables: self.env.into_iter().collect(),
+            only_failed: false,
+        }
     }
 }
 
@@ -81,7 +86,7 @@ pub(super) async fn follow_run(
         copies.has_prefix |= slots().count() > 1 || slots().count() == 0 && task_ids.len() > 1;
         let live = slots().filter(|slot| is_live(slot)).map(|slot| (&*slot.task_id, true));
         copies.update(&task_ids.iter().map(|id| (id.as_str(), false)).chain(live).collect()).await;
-        if run.state() != State::Running {
+        if run.end_time.is_some() {
             break run.clone();
         }
 

@@ -1,0 +1,145 @@
+//! Arrays, their results, and jobs that wait for their turn.
+
+use mesarch_proto::stack::{self as pb, Job};
+use mesarch_state::{
+    Command, Outcome,
+    command::StackChange,
+    model::stack::{Run, RunRequest, RunState},
+};
+use mesarch_types::TaskState;
+
+use crate::cluster::*;
+
+fn array(program: &str, tasks: u32, options: Job) -> pb::Service {
+    pb::Service { replicas: Some(tasks), ..job("render", program, options) }
+}
+
+fn three_attempts() -> Job {
+    Job { max_attempts: Some(3), ..Job::default() }
+}
+
+fn last_run(cluster: &Cluster) -> &Run {
+    cluster.stack().services["render"].runs.last().unwrap()
+}
+
+fn finish_tasks(cluster: &mut Cluster) {
+    for task in cluster.tasks("render") {
+        cluster.report(&task, TaskState::Finished, None);
+    }
+    cluster.run(1);
+}
+
+#[test]
+fn an_array_passes_through_a_small_cluster() {
+    let mut cluster = Cluster::new(1);
+    assert_eq!(cluster.deploy(&[array("exit", 100, Job::default())]).run(60).len(), 100);
+    assert_eq!(
+        (last_run(&cluster).state, last_run(&cluster).tasks.results.len()),
+        (RunState::Succeeded, 100)
+    );
+}
+
+#[test]
+fn only_the_active_tasks_of_an_array_have_slots() {
+    for (max_concurrent, running, slots) in [(None, 4, 12), (Some(2), 2, 2)] {
+        let mut cluster = Cluster::new(1);
+        cluster.fails_over = true;
+        cluster.deploy(&[array("slow", 10_000, Job { max_concurrent, ..Job::default() })]).run(5);
+        finish_tasks(&mut cluster);
+
+        assert_eq!(last_run(&cluster).tasks.results.len(), running);
+        assert_eq!(cluster.tasks("render").len(), running);
+        assert_eq!(cluster.stack().services["render"].slots.len(), slots);
+    }
+}
+
+#[test]
+fn waiting_uses_no_timeout_and_each_task_has_its_own() {
+    let options = Job { timeout_ms: Some(30_000), max_concurrent: Some(1), ..Job::default() };
+    let mut cluster = Cluster::new(0);
+    cluster.deploy(&[array("slow", 2, options)]).run(700);
+    assert!(last_run(&cluster).is_queued());
+
+    cluster.add_agent();
+    assert_eq!(
+        cluster.run(90),
+        ["0 +render.1 slow", "30 -render.1 slow", "30 +render.2 slow", "60 -render.2 slow"]
+    );
+    assert_eq!(
+        last_run(&cluster).reason,
+        "2 of 2 tasks failed, first index 0 on node0: it has exceeded its timeout"
+    );
+}
+
+#[test]
+fn a_scheduled_job_keeps_its_deadline() {
+    let mut cluster = Cluster::new(0);
+    cluster.deploy(&[array("slow", 1, Job { schedule: "1 0 * * *".into(), ..Job::default() })]).run(700);
+    assert_eq!(last_run(&cluster).state, RunState::Failed);
+}
+
+#[test]
+fn a_task_on_an_unreachable_agent_runs_again_and_its_predecessor_is_killed_at_its_return() {
+    let mut cluster = Cluster::with(&[array("slow", 3, three_attempts())]);
+    let agent = cluster.task("render.1").agent;
+    assert!(cluster.silence(&agent, false).run(70).is_empty());
+
+    let inventory = cluster.lose(&agent);
+    assert_eq!(cluster.run(5), ["1 +render.1 slow"]);
+    cluster.attach(&agent, inventory);
+    assert_eq!(cluster.run(5), ["0 -render.1 slow"]);
+
+    finish_tasks(&mut cluster);
+    let run = last_run(&cluster);
+    assert_eq!((run.state, run.tasks.results.get(&0).unwrap().attempts), (RunState::Succeeded, 2));
+}
+
+#[test]
+fn a_task_that_was_given_up_runs_again_only_on_request() {
+    for options in [Job::default(), Job { retry_unreachable: Some(false), ..three_attempts() }] {
+        let mut cluster = Cluster::with(&[array("slow", 1, options)]);
+        cluster.lose(&cluster.task("render").agent);
+        assert!(cluster.run(60).is_empty());
+        assert!(last_run(&cluster).reason.contains("given up") && cluster.stack().has_ended());
+    }
+}
+
+#[test]
+fn a_task_with_local_data_is_not_given_up() {
+    let mut cluster = Cluster::with(&[with_volume(array("slow", 1, Job::default()))]);
+    cluster.lose(&cluster.task("render").agent);
+    cluster.run(60);
+    assert_eq!(last_run(&cluster).state, RunState::Running);
+}
+
+#[test]
+fn a_task_that_has_returned_since_the_decision_is_not_given_up() {
+    let mut cluster = Cluster::with(&[array("slow", 1, three_attempts())]);
+    let agent = cluster.task("render").agent;
+    let inventory = cluster.lose(&agent);
+    let step = cluster.next_step().unwrap();
+
+    cluster.attach(&agent, inventory);
+    assert!(matches!(cluster.apply(Command::StepStack(step)), Outcome::Refused(_)));
+    assert!(cluster.run(60).is_empty());
+}
+
+#[test]
+fn a_rerun_starts_only_the_failed_indexes() {
+    let rerun = || StackChange::RunJob(RunRequest { only_failed: true, .."render".into() });
+    let mut cluster = Cluster::with(&[array("slow", 9, Job::default())]);
+    cluster.crash("render.8");
+    finish_tasks(&mut cluster);
+    assert!(last_run(&cluster).reason.starts_with("1 of 9 tasks failed, first index 7 "));
+    assert!(cluster.stack().events.iter().any(|event| event.message.starts_with("render[0] on ")));
+
+    let mut resized = cluster.clone();
+    resized.change(StackChange::Scale("render".into(), 10));
+    assert!(matches!(resized.try_change(rerun()), Outcome::Denied(_)));
+
+    assert_eq!(cluster.change(rerun()).run(5), ["0 +render.8 slow"]);
+    finish_tasks(&mut cluster);
+    assert_eq!((last_run(&cluster).state, last_run(&cluster).tasks.succeeded), (RunState::Succeeded, 9));
+    assert!(cluster.stack().services["render"].runs[0].tasks.has_dropped_results());
+    assert!(matches!(cluster.try_change(rerun()), Outcome::Denied(_)));
+}

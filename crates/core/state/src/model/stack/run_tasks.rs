@@ -1,0 +1,131 @@
+//! The tasks of a run.
+//!
+//! A run is an array of tasks with the indexes from 0. Each task passes three stages. First it is only an
+//! index that the run has not reached. Then it has a slot, in which its attempts run. At last it is a
+//! [`TaskResult`]. The cost of a decision or of a status update thus depends only on the active tasks.
+
+use std::sync::Arc;
+
+use imbl::OrdMap;
+use mesarch_types::{AgentId, Millis, TaskId, cbor};
+use minicbor::{Decode, Encode};
+
+/// Maximum length of the message in a result, in bytes. The first failure of a run keeps its whole message.
+const MESSAGE_BYTES_MAX: usize = 100;
+
+/// The progress and the results of a run.
+#[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
+pub struct RunTasks {
+    /// Number of tasks; 0 until a run of a global job has its agents.
+    #[n(0)]
+    pub total: u32,
+    /// The tasks before this index get no new slot.
+    #[n(1)]
+    next_index: u32,
+    /// Number of tasks that have succeeded, also in the runs that this one repeats.
+    #[n(2)]
+    pub succeeded: u32,
+    /// Number of tasks that have failed, and get no further attempt.
+    #[n(3)]
+    pub failed: u32,
+    /// The results by index. They are dropped when another run of the job ends with results.
+    #[cbor(n(4), with = "cbor")]
+    pub results: OrdMap<u32, Arc<TaskResult>>,
+    /// Index of the task that has failed first.
+    #[n(5)]
+    first_failed: Option<u32>,
+    /// Cluster time of the newest result.
+    #[n(6)]
+    pub last_result_at: Millis,
+    /// True if the run has launched an instance.
+    #[n(7)]
+    pub has_launched: bool,
+}
+
+/// The end of a task. It locates the sandbox of the last attempt without the framework's history.
+#[derive(Clone, Debug, PartialEq, Encode, Decode)]
+pub struct TaskResult {
+    /// False if the task has failed.
+    #[n(0)]
+    pub has_succeeded: bool,
+    /// Number of attempts that the task has used.
+    #[n(1)]
+    pub attempts: u32,
+    /// Number of its instances, also those that have used no attempt.
+    #[n(2)]
+    pub starts: u32,
+    /// Id of the last instance.
+    #[n(3)]
+    pub task: TaskId,
+    /// Agent of that instance.
+    #[n(4)]
+    pub agent: AgentId,
+    /// Container of that instance, if the agent has reported one.
+    #[n(5)]
+    pub container: Option<String>,
+    /// The reason of a failure. As in Mesos, only this text has the exit status.
+    #[n(6)]
+    pub message: String,
+}
+
+impl RunTasks {
+    pub(crate) fn new(total: u32) -> Self {
+        Self { total, ..Self::default() }
+    }
+
+    /// Returns the tasks of a run that repeats this one. The successes stay, so only the other tasks run.
+    pub(crate) fn for_rerun(&self) -> Self {
+        let mut rerun = Self::new(self.total);
+        for (index, result) in self.results.iter().filter(|(_, result)| result.has_succeeded) {
+            rerun.results.insert(*index, Arc::clone(result));
+            rerun.succeeded += 1;
+        }
+        rerun
+    }
+
+    /// Number of tasks without a result.
+    pub fn unfinished(&self) -> u32 {
+        self.total.saturating_sub(self.succeeded + self.failed)
+    }
+
+    /// Returns true if only the numbers of the results are left.
+    pub fn has_dropped_results(&self) -> bool {
+        self.results.is_empty() && self.succeeded + self.failed > 0
+    }
+
+    /// The index and the result of the task that has failed first.
+    pub fn first_failure(&self) -> Option<(u32, &TaskResult)> {
+        let index = self.first_failed?;
+        Some((index, &**self.results.get(&index)?))
+    }
+
+    /// Takes the index of the next task that needs a slot.
+    pub(crate) fn take_next(&mut self) -> Option<u32> {
+        let next = (self.next_index..self.total).find(|index| !self.results.contains_key(index));
+        self.next_index = next.map_or(self.total, |index| index + 1);
+        next
+    }
+
+    /// Gives no further task a slot.
+    pub(crate) fn skip_rest(&mut self) {
+        self.next_index = self.total;
+    }
+
+    pub(crate) fn record(&mut self, index: u32, at: Millis, mut result: TaskResult) {
+        if result.has_succeeded {
+            self.succeeded += 1;
+            result.message.clear();
+        } else {
+            self.failed += 1;
+            self.first_failed = self.first_failed.or(Some(index));
+        }
+
+        if self.first_failed != Some(index) {
+            let length = result.message.floor_char_boundary(MESSAGE_BYTES_MAX);
+            result.message.truncate(length);
+            result.message.shrink_to_fit();
+        }
+        self.last_result_at = self.last_result_at.max(at);
+        self.results.insert(index, Arc::new(result));
+    }
+}
