@@ -22,6 +22,7 @@ pub mod cbor;
 pub mod condition;
 pub mod constraint;
 pub mod data;
+pub mod demand;
 pub mod digest;
 pub mod domain;
 pub mod duration;
@@ -52,6 +53,7 @@ pub use condition::{AgentCondition, AgentConditions, ConditionsByAgent};
 pub use constraint::{
     BoundedRegex, Constraint, Constraints, ConstraintsError, PatternCache, PatternError, Predicate, Selector,
 };
+pub use demand::{Demand, DemandKind, Hold, HoldPrecedence, Wait};
 pub use domain::{FaultDomain, FaultDomainTextError};
 pub use error::with_causes;
 pub use filter::{FILTERS_MAX, REFUSE_DEFAULT, REFUSE_MAX, RefuseFilter, refuse_duration};

@@ -115,6 +115,7 @@ impl Allocator {
 
         if offers_max > 0 && !self.agents.dirty.is_empty() {
             self.sequence += 1;
+            let holds = self.serve_holds(&mut cycle);
             self.refresh_order();
             self.update_exhausted(&mut cycle);
             if self.quotas.has_unmet_guarantee() || self.may_defer() {
@@ -124,6 +125,7 @@ impl Allocator {
             }
             // An offer only counts once the state has confirmed it.
             self.undo_bookings(&cycle);
+            self.unbook_holds(&holds);
         }
 
         self.rate_limit.spend(cycle.plans.len());
@@ -198,7 +200,7 @@ impl Allocator {
     }
 
     /// Returns the free resources of an agent; `None` if the agent has none or must not be offered.
-    fn remainder(&mut self, agent_ix: AgentIx) -> Option<AgentRemainder> {
+    pub(crate) fn remainder(&mut self, agent_ix: AgentIx) -> Option<AgentRemainder> {
         self.agents.withheld_for_quota.clear(agent_ix.0);
         if !self.is_offerable(agent_ix) {
             return None;
@@ -210,12 +212,13 @@ impl Allocator {
         agent.learn_renewals(&self.clients);
 
         let free_resources = agent.free(&mut self.kinds, &self.config.min_allocatable);
-        agent.check_blocked(&free_resources.resources);
         if free_resources.resources.is_empty() {
             self.agents.may_have_free.clear(agent_ix.0);
             return None;
         }
 
+        let free_resources = self.without_holds(agent_ix, free_resources);
+        self.agents.slots[agent_ix].check_blocked(&free_resources.resources);
         Some(AgentRemainder { agent_ix, free_resources, is_untouched: true, given: Vec::new() })
     }
 
@@ -321,7 +324,7 @@ impl Allocator {
 
     /// Adds an offer to the plan and removes its resources from `remainder`. Two parts for the same client
     /// form one offer.
-    fn give(
+    pub(crate) fn give(
         &mut self,
         remainder: &mut AgentRemainder,
         client: ClientIx,
@@ -329,6 +332,7 @@ impl Allocator {
         cycle: &mut AllocationCycle,
     ) {
         self.book_tentatively(client, &offerable, &remainder.free_resources, cycle);
+        self.note_offer(client, remainder.agent_ix, &offerable);
 
         let rest = remainder.free_resources.resources.saturating_sub(&offerable);
         match remainder.given.iter().find(|(recipient, _)| *recipient == client) {

@@ -12,6 +12,7 @@ use crate::{
     agent::Agents,
     client::Clients,
     filter::Filters,
+    holds::Holds,
     idle::IDLE_OFFERS_PER_SECOND_MAX,
     index::{AgentIx, ClientIx},
     inverse_offers::Inverse,
@@ -45,6 +46,7 @@ pub struct Allocator {
     pub(crate) agents: Agents,
     pub(crate) clients: Clients,
     pub(crate) filters: Filters,
+    pub(crate) holds: Holds,
     pub(crate) inverse: Inverse,
     pub(crate) offers: OutstandingOffers,
     /// Agents that defer quiet frameworks after the expiry of an offer, with the time at which this ends.
@@ -121,6 +123,7 @@ impl Allocator {
             agents: Agents::default(),
             clients: Clients::default(),
             filters: Filters::default(),
+            holds: Holds::default(),
             inverse: Inverse::default(),
             offers: OutstandingOffers::default(),
             reclaimed: BTreeMap::new(),
@@ -302,6 +305,7 @@ impl Allocator {
             self.agents.may_have_free.set(agent_ix.0);
             self.agents.dirty.set(agent_ix.0);
             self.inverse.mark_due(agent_ix);
+            self.holds.forget_offers_of(agent_ix);
             // The resources that the plan reserved for this offer are available to others again.
             self.quotas.loosened |= !self.quotas.is_empty();
         }

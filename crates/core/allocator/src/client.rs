@@ -293,6 +293,8 @@ impl Allocator {
         self.clients.wanting.put(client.0, wanting);
         if wanting {
             self.clients.renewed.set(client.0);
+        } else {
+            self.end_waiting(client);
         }
     }
 
@@ -318,6 +320,7 @@ impl Allocator {
         self.clients.renewed.clear(client.0);
         self.clients.quiet.clear(client.0);
         self.clients.hoarding.clear(client.0);
+        self.holds.forget_launches_of(client);
 
         self.release_framework(framework_ix);
     }

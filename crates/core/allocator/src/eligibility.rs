@@ -183,7 +183,7 @@ impl EligibilityContext<'_> {
     }
 
     /// Checks whether the agent may be offered to the client at all. Returns the client's framework and role.
-    fn admit(&self, client: ClientIx) -> Result<(&FrameworkView, &Role), Refusal> {
+    pub(crate) fn admit(&self, client: ClientIx) -> Result<(&FrameworkView, &Role), Refusal> {
         let view = self.clients.view_of(client).ok_or(Refusal::FrameworkUnknown)?;
         let role = &self.clients.get(client).role;
         self.check_agent(view, role)?;

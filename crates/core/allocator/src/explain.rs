@@ -7,13 +7,13 @@
 
 use std::{collections::BTreeMap, fmt};
 
-use mesarch_types::{AgentId, FrameworkId, FrameworkView, Millis, Quantities, Role};
+use mesarch_types::{AgentId, FrameworkId, FrameworkView, Millis, Quantities, Role, is_allocatable};
 use serde::{Serialize, Serializer};
 
 use crate::{
     allocation_cycle::{AgentRemainder, AllocationCycle},
     allocator::Allocator,
-    eligibility::{Ineligible, Refusal},
+    eligibility::Refusal,
     hash::mix,
     index::{AgentIx, ClientIx},
     resource_kinds::FreeResources,
@@ -63,6 +63,10 @@ pub enum Reason {
     /// Another framework has an unanswered offer of resources or quota that this framework could get. The
     /// offer will expire.
     OfferedToOther { framework: String },
+    /// The framework has a hold on the agent, and waits for tasks to end.
+    Gathering,
+    /// The hold of another framework takes room on the agent, or a part of the role's limit.
+    HeldForOther { framework: String },
     /// The framework has let an offer expire. It comes last until it answers an offer.
     Hoards,
     /// The framework suppresses offers for this role.
@@ -128,6 +132,10 @@ impl fmt::Display for Reason {
                 f,
                 "framework {framework} has an unanswered offer, which is rescinded when its timeout ends"
             ),
+            Self::Gathering => f.write_str("room is held for the framework until enough tasks have ended"),
+            Self::HeldForOther { framework } => {
+                write!(f, "room or quota is held for the waiting framework {framework}")
+            }
             Self::Hoards => f.write_str(
                 "the framework has let an offer expire; it comes last until it answers one",
             ),
@@ -209,7 +217,6 @@ impl Allocator {
         }
 
         self.now = self.now.max(now);
-        self.refresh_order();
 
         let is_known = |agent_ix: &AgentIx| self.agents.slots[*agent_ix].view.is_some();
         let agent_ixs: Vec<AgentIx> = match agent {
@@ -230,7 +237,10 @@ impl Allocator {
             }
         }
         if !view.roles.is_empty() {
+            let holds = self.book_holds(framework);
+            self.refresh_order();
             reasons.extend(self.explain_agents(&view, agent_ixs, now));
+            self.unbook_holds(&holds);
         }
 
         if self.clients.framework(framework).is_some_and(|framework_ix| self.clients.hoards(framework_ix)) {
@@ -317,6 +327,7 @@ impl Allocator {
         } else if free_resources.resources.is_empty() {
             reasons.push((None, Reason::NothingFree));
         } else {
+            let free_resources = self.without_holds(agent_ix, free_resources);
             for role in &view.roles {
                 reasons.push((
                     Some(role.clone()),
@@ -335,6 +346,12 @@ impl Allocator {
                 && let Some(holder) = holders.iter().find(|holder| holder.client == client)
             {
                 reasons.push((Some(role.clone()), Reason::Holds { resources: holder.held.to_string() }));
+            }
+            if let Some((owner, hold)) = self.hold_of_team(role)
+                && self.clients.by_names(&view.id, role) == Some(owner)
+                && hold.places.contains(&self.agents.slots[agent_ix].id)
+            {
+                reasons.push((Some(role.clone()), Reason::Gathering));
             }
         }
         reasons
@@ -356,11 +373,55 @@ impl Allocator {
         };
 
         let next_tick = self.config.tick(self.config.round(now) + 1);
-        match self.eligibility(agent_ix, now).offerable_to(client, free_resources) {
-            Ok(_) => self.explain_order(client, agent_ix, free_resources, now, next_tick),
-            Err(Ineligible { refusal: Refusal::Constraint, .. }) => self.explain_constraint(view, role),
-            Err(ineligible) => reason_of(ineligible, next_tick),
+        match self.refusal(client, agent_ix, free_resources, now) {
+            None => self.explain_order(client, agent_ix, free_resources, now, next_tick),
+            Some(Refusal::Constraint) => self.explain_constraint(view, role),
+            Some(refusal) => match self.hold_in_the_way(client, agent_ix, refusal) {
+                Some(framework) => Reason::HeldForOther { framework: framework.to_string() },
+                None => reason_of(refusal, next_tick),
+            },
         }
+    }
+
+    /// Returns the reason why neither stage of a plan has an offer for the client.
+    fn refusal(
+        &self,
+        client: ClientIx,
+        agent_ix: AgentIx,
+        free_resources: &FreeResources,
+        now: Millis,
+    ) -> Option<Refusal> {
+        let eligibility = self.eligibility(agent_ix, now);
+        let first = eligibility.in_any_stage(client, free_resources).err()?.refusal;
+        if matches!(first, Refusal::Refused { .. } | Refusal::JustDeclined) {
+            return Some(first);
+        }
+        let second = eligibility.offerable_to(client, free_resources).err()?.refusal;
+        if second != Refusal::Headroom {
+            return Some(second);
+        }
+
+        // The headroom includes the role's own guarantee, and also cuts offers that are too small anyway.
+        let entry = self.clients.get(client);
+        let own = self.clients.view_of(client).and_then(|view| view.min_allocatable.get(&entry.role));
+        let is_enough =
+            is_allocatable(&free_resources.resources, own.unwrap_or(&self.config.min_allocatable));
+        let others_lack = self.quotas.unmet().any(|(quota, _)| Some(quota) != entry.quota);
+        Some(if is_enough && others_lack { Refusal::Headroom } else { Refusal::TooSmall })
+    }
+
+    /// Returns the other framework whose hold contributes to a refusal.
+    fn hold_in_the_way(&self, client: ClientIx, agent_ix: AgentIx, refusal: Refusal) -> Option<FrameworkId> {
+        let agent = &self.agents.slots[agent_ix].id;
+        let (owner, _) = match refusal {
+            Refusal::OverLimit => self.hold_of_team(&self.clients.get(client).role)?,
+            Refusal::NothingForRole | Refusal::TooSmall => {
+                self.holds.all().find(|(owner, hold)| *owner != client && hold.places.contains(agent))?
+            }
+            _ => return None,
+        };
+        let (framework, _) = self.names_of(owner);
+        if owner == client { None } else { Some(framework) }
     }
 
     fn explain_constraint(&self, view: &FrameworkView, role: &Role) -> Reason {
@@ -446,8 +507,8 @@ fn smallest_part(total: &Quantities, needed: &Quantities) -> i128 {
     parts.min().unwrap_or(i128::MAX)
 }
 
-fn reason_of(ineligible: Ineligible, next_tick: Millis) -> Reason {
-    match ineligible.refusal {
+fn reason_of(refusal: Refusal, next_tick: Millis) -> Reason {
+    match refusal {
         Refusal::FrameworkUnknown => Reason::FrameworkUnknown,
         Refusal::NeedsGpuCapability => Reason::NeedsGpuCapability,
         Refusal::OtherRegion => Reason::OtherRegion,

@@ -63,6 +63,8 @@
 //! - **An unanswered offer expires only if another framework could get its resources**, and its holder then
 //!   comes last (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one,
 //!   it gives the resources back to the silent framework, whose share is the lowest.
+//! - **Room is gathered for a framework that waits because of its size** (see `holds.rs`). In Mesos, small
+//!   tasks can starve it.
 //! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages
 //!   contribute to one offer, it counts as one allocation, not two.
 //! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets
@@ -86,6 +88,7 @@ mod eligibility;
 mod explain;
 mod filter;
 mod hash;
+mod holds;
 mod idle;
 mod index;
 mod inverse_offers;
@@ -112,6 +115,7 @@ pub use allocator::{Allocator, RecoveryCause, Stats};
 pub use config::Config;
 pub use drf::Drf;
 pub use explain::{Reason, Why};
+pub use holds::{Waiter, Workload};
 pub use inverse_offers::InversePlan;
 pub use offer_expiry::IssuedOffer;
 pub use policy::{Contender, Policies, Policy, Rank, Ranking};

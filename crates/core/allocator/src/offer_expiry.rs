@@ -83,9 +83,9 @@ struct Competitor {
     lacks_headroom: bool,
 }
 
-/// The demand for some offers of one agent.
+/// The competition for some offers of one agent.
 #[derive(Debug)]
-struct Demand {
+struct Competition {
     /// The offers that have a competitor.
     wanted: Vec<OutstandingOffer>,
     /// The first end of a filter that keeps a client from being a competitor.
@@ -127,9 +127,10 @@ impl Allocator {
     /// Starts the timeout of an offer. Its resources must have been passed to
     /// [`Allocator::track_allocation`].
     pub fn offer_issued(&mut self, offer: IssuedOffer<'_>, now: Millis) {
-        let Some(timeout) = self.config.offer_timeout else { return };
         let Some((client, agent_ix)) = self.pair(offer.framework, offer.role, offer.agent) else { return };
+        self.note_offer(client, agent_ix, offer.resources);
 
+        let Some(timeout) = self.config.offer_timeout else { return };
         let deadline = now.saturating_add(timeout);
         self.offers.agent_of.insert(offer.id.clone(), agent_ix);
         let empty = AgentOffers { offers: Vec::new(), check_at: Millis::FOREVER };
@@ -245,7 +246,7 @@ impl Allocator {
         offers.retain(|offer| overdue.contains(&holder(offer)));
 
         let wanting = self.clients.wanting.clone();
-        let Demand { wanted, filtered_until } = self.demand(agent_ix, offers, &wanting);
+        let Competition { wanted, filtered_until } = self.demand(agent_ix, offers, &wanting);
         if wanted.is_empty() {
             return next.min(filtered_until);
         }
@@ -261,7 +262,12 @@ impl Allocator {
     }
 
     /// Finds the `offers` that one of `clients` could use if all of them were rescinded.
-    fn demand(&mut self, agent_ix: AgentIx, mut offers: Vec<OutstandingOffer>, clients: &BitSet) -> Demand {
+    fn demand(
+        &mut self,
+        agent_ix: AgentIx,
+        mut offers: Vec<OutstandingOffer>,
+        clients: &BitSet,
+    ) -> Competition {
         let mut filtered_until = Millis::FOREVER;
         let framework = |client: ClientIx| self.clients.get(client).framework;
         let is_other =
@@ -269,7 +275,7 @@ impl Allocator {
         let mut competitors: Vec<Competitor> =
             clients.ones().map(ClientIx).filter(is_other).map(|client| self.quota_needs(client)).collect();
         if competitors.is_empty() {
-            return Demand { wanted: Vec::new(), filtered_until };
+            return Competition { wanted: Vec::new(), filtered_until };
         }
 
         // Pretend that the offers are rescinded: their resources are free, and their quota is released.
@@ -307,7 +313,7 @@ impl Allocator {
         self.book_in_quota(&offers, 1);
 
         offers.retain(|offer| competitors.iter().any(|competitor| self.is_wanted_by(offer, competitor)));
-        Demand { wanted: offers, filtered_until }
+        Competition { wanted: offers, filtered_until }
     }
 
     /// Determines whether quota keeps a client from getting resources on any agent.

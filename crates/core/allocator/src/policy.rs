@@ -21,7 +21,8 @@ pub struct Contender<'a> {
     pub usage: Usage<'a>,
     /// Number of allocations since the contender was added.
     pub allocations: u64,
-    /// The agent to be offered. Set only for policies with [`Ranking::PerAgent`].
+    /// The agent to be offered. Set only for policies with [`Ranking::PerAgent`], and not when the
+    /// allocator orders the frameworks that wait for a hold.
     pub agent: Option<&'a AgentView>,
     /// Uniformly distributed bits that differ for each agent, plan and contender. They depend only on the
     /// seed, the number of the plan and the names. Zero for policies without [`Ranking::PerAgent`].
@@ -29,6 +30,8 @@ pub struct Contender<'a> {
 }
 
 /// Sort key of a contender. The smallest rank is served first, and equal ranks are ordered by name.
+///
+/// Within a tier, stacks that wait for a service come first. Stored jobs break ties by their age.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rank {
     /// Compared first. Zero for policies without tiers.

@@ -171,7 +171,7 @@ impl Quotas {
     }
 
     /// Changes a role's consumption, and with it the amount that its guarantee lacks.
-    fn consume(&mut self, quota: QuotaIx, kind: usize, change: i64) {
+    pub(crate) fn consume(&mut self, quota: QuotaIx, kind: usize, change: i64) {
         let entry = &mut self.slots[quota];
         let before = entry.lack(kind);
         add(&mut entry.consumed, kind, change);

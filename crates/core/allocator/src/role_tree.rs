@@ -13,7 +13,7 @@ use std::{
     sync::Arc,
 };
 
-use mesarch_types::{AgentView, FrameworkId, Role};
+use mesarch_types::{AgentView, Demand, DemandKind, FrameworkId, Millis, Role};
 
 use crate::{
     Contender, Policies, Policy, Rank, Ranking,
@@ -71,6 +71,10 @@ pub(crate) struct Node {
     /// Amounts held by the subtree, by resource kind.
     pub(crate) held: Vec<i64>,
     allocations: u64,
+    /// True for a stack that waits for room for a service.
+    is_service: bool,
+    /// For a stack that waits for room for a job: the time of the job's submission.
+    submitted: Option<Millis>,
     /// The rank with which the node is listed in its parent's `order`.
     rank: Rank,
     stale: bool,
@@ -129,6 +133,8 @@ impl Node {
             preference,
             held: Vec::new(),
             allocations: 0,
+            is_service: false,
+            submitted: None,
             rank: Rank::default(),
             stale: false,
         }
@@ -309,6 +315,13 @@ impl Tree {
         self.mark_stale(node);
     }
 
+    /// Orders a stack within its role by the work for which it waits.
+    pub(crate) fn set_demand(&mut self, leaf: NodeIx, demand: Option<&Demand>) {
+        self.nodes[leaf].is_service = demand.is_some_and(|demand| demand.kind != DemandKind::Job);
+        self.nodes[leaf].submitted = demand.and_then(|demand| demand.submitted);
+        self.mark_stale(leaf);
+    }
+
     /// The nodes from a leaf up to its top-level role.
     pub(crate) fn line(&self, leaf: NodeIx) -> impl Iterator<Item = NodeIx> {
         let up = |node: &NodeIx| self.nodes[*node].parent.filter(|parent| *parent != self.root);
@@ -418,7 +431,7 @@ impl Tree {
             return;
         }
 
-        let rank = policy.rank(&entry.contender(ranker.kinds, None, 0));
+        let rank = entry.refine(policy.rank(&entry.contender(ranker.kinds, None, 0)));
         let old = entry.sort_key(node);
         let must_move = entry.wanting > 0 && rank != entry.rank;
         entry.rank = rank;
@@ -492,7 +505,8 @@ impl AgentRanking<'_> {
         match policy.ranking() {
             Ranking::Cached => node.rank,
             Ranking::PerAgent => {
-                policy.rank(&node.contender(self.ranker.kinds, self.agent, mix(self.random_bits ^ node.salt)))
+                let random_bits = mix(self.random_bits ^ node.salt);
+                node.refine(policy.rank(&node.contender(self.ranker.kinds, self.agent, random_bits)))
             }
         }
     }
@@ -515,6 +529,16 @@ impl Node {
 
     fn subtract(&mut self, (kind, amount): &Amount) {
         self.add(&(*kind, amount.wrapping_neg()));
+    }
+
+    /// Splits each tier of the policy in two, with services first. Among jobs with equal shares, the oldest
+    /// comes first.
+    fn refine(&self, rank: Rank) -> Rank {
+        Rank {
+            tier: rank.tier.saturating_mul(2).saturating_sub(i64::from(self.is_service)),
+            share: rank.share,
+            allocations: self.submitted.map_or(rank.allocations, |submitted| submitted.0),
+        }
     }
 
     fn policy<'a>(&self, policies: &'a Policies) -> &'a dyn Policy {

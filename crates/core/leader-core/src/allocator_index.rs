@@ -11,7 +11,7 @@ use mesarch_allocator::{Allocator, IssuedOffer, RecoveryCause, Registry, Stats};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Holding, Released, ReplicatedFilter, State,
-    model::{Agent, Offer},
+    model::{Agent, Framework, Offer},
 };
 use mesarch_types::{
     AgentCondition, AgentConditions, AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities,
@@ -59,6 +59,10 @@ impl AllocatorIndex {
 
         for framework in state.frameworks() {
             index.allocator.set_framework(framework.view());
+            index.set_demand(framework, state.now());
+            for (role, wait) in &framework.waits {
+                index.allocator.restore_wait(&framework.id, role, wait);
+            }
         }
         for agent in state.agents() {
             index.set_agent(state, agent);
@@ -72,6 +76,11 @@ impl AllocatorIndex {
             index.allocator.add_inverse_offer(framework, agent);
         }
         index
+    }
+
+    fn set_demand(&mut self, framework: &Framework, now: Millis) {
+        let declared = framework.demand.as_ref().map(|slot| &slot.demand);
+        self.allocator.set_demand(&framework.id, declared, now);
     }
 
     fn track_allocations(&mut self, agent: &Agent) {
@@ -131,6 +140,7 @@ impl AllocatorIndex {
             Change::Framework(id) => {
                 if let Some(framework) = state.framework(id) {
                     self.allocator.set_framework(framework.view());
+                    self.set_demand(framework, now);
                 }
             }
             Change::FrameworkRemoved(id) => {
@@ -139,7 +149,13 @@ impl AllocatorIndex {
                     self.allocator.set_framework_priority(id, Priority::default());
                 }
             }
-            Change::Revived { framework, roles } => self.allocator.revive(framework, roles),
+            Change::Revived { framework, roles } => {
+                self.allocator.revive(framework, roles);
+                // A stack revives its offers with each new demand.
+                if let Some(framework) = state.framework(framework) {
+                    self.set_demand(framework, now);
+                }
+            }
             Change::Taken(Holding { framework, role, agent, resources }) => {
                 self.allocator.track_allocation(framework, role, agent, resources);
                 // Injected fault: offered resources still count as free.
@@ -161,6 +177,7 @@ impl AllocatorIndex {
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {
                     self.allocator.launched(framework, &task.role, &task.agent, now);
+                    self.allocator.note_task_size(framework, &task.role, &task.spec.resources);
                 }
             }
             Change::OfferAdded(id) => {
@@ -168,7 +185,10 @@ impl AllocatorIndex {
                     self.offer_issued(offer, now);
                 }
             }
-            Change::OfferRemoved { offer, .. } => self.allocator.offer_ended(offer),
+            Change::OfferRemoved { offer, framework } => {
+                self.allocator.offer_ended(offer);
+                self.allocator.end_served_waits(framework, now);
+            }
             Change::AnsweredLate(framework) => self.allocator.mark_responsive(framework),
             Change::TermBegan
             | Change::Audited(_)

@@ -1,6 +1,6 @@
 //! The leader: passes each input to the component that handles it, then runs everything that is due.
 
-use mesarch_allocator::Why;
+use mesarch_allocator::{Waiter, Why};
 use mesarch_state::{
     Change, Command, Effect, Outcome, State,
     command::{ExecutorKey, RecordConditions, RescindOffers},
@@ -16,6 +16,7 @@ use crate::{
     config::Config,
     counters::Counters,
     frameworks::Frameworks,
+    holds,
     inverse_offer_planner::InversePlanner,
     links::Links,
     message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
@@ -114,7 +115,11 @@ impl Leader {
             [self.shared.timers.next(), self.shared.proposals.next_retry(), self.components.batch.next()];
         let inverse = self.components.inverse.next(&self.components.index, self.shared.now);
         let expiry = self.components.index.allocator.next_expiry_wake();
-        others.into_iter().chain([planner, inverse, expiry]).flatten().min()
+        let review = match self.plan_in_flight() {
+            Some(_) => None,
+            None => self.components.index.allocator.next_hold_review(),
+        };
+        others.into_iter().chain([planner, inverse, expiry, review]).flatten().min()
     }
 
     /// Compares the planner's index with `state`, whose entries must all have been passed to this leader.
@@ -156,6 +161,11 @@ impl Leader {
     /// returned.
     pub fn failover_ends(&self) -> impl Iterator<Item = (&FrameworkId, Millis)> {
         self.shared.timers.failover_ends()
+    }
+
+    /// Lists the frameworks that wait for an offer of a declared size, in the order in which they are served.
+    pub fn waiters(&mut self) -> Vec<Waiter> {
+        self.components.index.allocator.waiters()
     }
 
     /// The offer plan in flight, if any. One step may end a plan and start the next one.
@@ -269,6 +279,9 @@ impl Components {
 
         self.removals.run(context, &self.links);
         rescind_expired(context, &mut self.index);
+        if self.planner.in_flight().is_none() {
+            holds::review(context, &mut self.index.allocator);
+        }
         self.planner.run(context, &mut self.index);
         self.inverse.run(context, &mut self.index);
     }

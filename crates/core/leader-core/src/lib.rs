@@ -26,6 +26,7 @@ mod config;
 mod counters;
 mod feature_level;
 mod frameworks;
+mod holds;
 mod inverse_offer_planner;
 mod leader;
 mod links;
@@ -37,7 +38,7 @@ mod silence;
 mod step_context;
 mod timers;
 
-pub use mesarch_allocator::{Registry, Stats as AllocatorStats, Why};
+pub use mesarch_allocator::{Registry, Stats as AllocatorStats, Waiter, Why};
 
 pub use agent_removal::REMOVAL_GUARD_FLOOR;
 pub use allocator_index::IndexError;

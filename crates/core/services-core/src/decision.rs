@@ -16,7 +16,7 @@ use crate::{
     context::{Context, Inputs, Pull, ServiceView},
     job,
     orders::{ACTIONS_MAX, Orders, empty_step},
-    placement::{place, supply::Supply},
+    placement::{demand::service_with_hold, place, supply::Supply},
     rollout, survey, transition,
     unknown::replaced_tasks,
     wakeup::Wakeup,
@@ -62,6 +62,12 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
     names.sort_by_key(|name| {
         stack.current_spec(name).is_some_and(|spec| spec.placement.constraints.is_empty())
     });
+
+    // The room that a hold has gathered must not go to smaller slots of the stack.
+    if let Some(held) = service_with_hold(state, stack) {
+        names.sort_by_key(|name| name.as_str() != held);
+    }
+
     for name in names {
         let Some(view) = ServiceView::new(&context, name) else {
             step.actions.push((name.clone(), ServiceAction::Remove));

@@ -43,12 +43,12 @@ pub use framework::{
     DeactivateFramework, Disconnect, EventsDelivered, ExpireFailover, FrameworkRoles, FrameworkSpec,
     OutboxPosition, Subscribe, Teardown, UpdateFramework,
 };
-pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers};
+pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, RecordWaits, Refuse, RescindOffers};
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
 pub use security::{AuditSubject, Audited, SecurityChange};
 pub use stack::{
-    ChangeStack, ForgetVolume, InstanceLaunch, OfferRequest, PlaceChange, ServiceAction, StackChange,
-    StepStack, SurveyResult,
+    ChangeStack, ForgetVolume, InstanceLaunch, OfferRequest, PlaceChange, ServiceAction, SlotDemand,
+    StackChange, StepStack, SurveyResult,
 };
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
 pub use task::{
@@ -123,6 +123,9 @@ pub enum Command {
     /// Withdraws offers.
     #[n(17)]
     RescindOffers(#[n(0)] RescindOffers),
+    /// Stores the waits and holds of frameworks for the next leader.
+    #[n(56)]
+    RecordWaits(#[n(0)] RecordWaits),
     /// Records status updates of one agent, in the agent's order.
     #[n(18)]
     RecordUpdates(#[n(0)] RecordUpdates),

@@ -241,6 +241,7 @@ impl ApplyContext<'_> {
             Command::AcceptOffers(c) => self.accept_offers(c),
             Command::DeclineOffers(c) => self.decline_offers(c),
             Command::RescindOffers(c) => Ok(self.rescind_offers(&c)),
+            Command::RecordWaits(c) => Ok(self.record_waits(c)),
             Command::RecordUpdates(c) => Ok(self.record_updates(c)),
             Command::AcknowledgeUpdates(c) => Ok(self.acknowledge_updates(c)),
             Command::AgentForgot(c) => self.agent_forgot(c),

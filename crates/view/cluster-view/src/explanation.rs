@@ -46,7 +46,11 @@ pub fn without_hidden_names(state: &State, viewer: Viewer<'_>, mut reasons: Vec<
     };
     for why in &mut reasons {
         match &mut why.reason {
-            Reason::OfferedToOther { framework } if is_hidden(framework) => *framework = HIDDEN.to_owned(),
+            Reason::OfferedToOther { framework } | Reason::HeldForOther { framework }
+                if is_hidden(framework) =>
+            {
+                *framework = HIDDEN.to_owned()
+            }
             Reason::Behind { framework, role } if is_hidden(framework) => {
                 (*framework, *role) = (HIDDEN.to_owned(), HIDDEN.to_owned())
             }
@@ -80,6 +84,7 @@ pub fn sentence(state: &State, why: &Why) -> String {
                 "the quota limit of the role leaves too little{used}; an administrator changes it with `mesarch quota set`"
             )
         }
+        Reason::HeldForOther { framework } => Reason::HeldForOther { framework: name(framework) }.to_string(),
         Reason::OfferedToOther { framework } => {
             Reason::OfferedToOther { framework: name(framework) }.to_string()
         }

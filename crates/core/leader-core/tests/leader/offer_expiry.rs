@@ -435,6 +435,27 @@ fn the_offers_of_two_frameworks_are_rescinded_for_one_that_needs_both() {
 }
 
 #[test]
+fn a_hold_keeps_room_from_small_tasks_across_a_failover() {
+    let mut cluster = cluster();
+    let small = subscribe(&mut cluster, "small");
+    let large = subscribe_with(&mut cluster, "large", |command| {
+        let least = vec!["cpus:4".parse().expect("good")];
+        Arc::make_mut(&mut command.spec.rules).min_allocatable.insert("large".into(), least);
+    });
+    launch(&mut cluster, &small);
+    cluster.pass(12 * SECOND);
+    let waiters = leader(&mut cluster).waiters();
+    assert_eq!(waiters[0].framework, large);
+    assert!(waiters[0].wait.hold.is_some());
+
+    cluster.fail_over();
+    assert_eq!(leader(&mut cluster).waiters(), waiters);
+    decline_all(&mut cluster, &small, 0);
+    cluster.pass(SECOND);
+    assert_eq!(offered(&cluster, &small), "mem:4096");
+}
+
+#[test]
 fn a_silent_framework_keeps_only_its_guarantee() {
     let mut cluster = cluster();
     set_quota(&mut cluster, "silent", "cpus:1;mem:1024", "");

@@ -5,6 +5,7 @@
 //! the best one first, and asks for offers of only that host. If the offer does not come in time, any
 //! suitable one is taken.
 
+pub(crate) mod demand;
 mod score;
 pub(crate) mod supply;
 
@@ -243,6 +244,7 @@ fn choose<'a>(
             // The stack asks for offers even if nothing is free, so that it gets its share of what
             // becomes free.
             supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
+            supply.longest_wait.consider(view, request, &agents);
             return Err(reason);
         }
     };
@@ -250,6 +252,7 @@ fn choose<'a>(
 
     let has_drawback = |agent: &Agent| filter::drawback(view, target, agent).is_some();
     let is_as_good = |agent: &Agent| has_drawback(best.agent) || !has_drawback(agent);
+    let possible = agents.clone();
     agents.retain(|agent| agent.id == best.agent.id || (takes_any && is_as_good(agent)));
     if may_launch && let Some(choice) = take_offered(view, request, supply, &agents, best.moves) {
         return Ok(choice);
@@ -257,6 +260,7 @@ fn choose<'a>(
 
     if !best.lacking.is_empty() {
         supply.ask(view.name, target, best.lacking.scalars_only().quantities(), &agents, true);
+        supply.longest_wait.consider(view, request, &possible);
         supply.expect(best.agent, best.lacking);
     }
     Ok(Choice { agent: best.agent, allocation: None })

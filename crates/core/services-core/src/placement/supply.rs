@@ -25,6 +25,7 @@ use crate::{
     },
     context::{Pull, Target},
     orders::LAUNCHES_MAX,
+    placement::demand::{LongestWait, declared},
 };
 
 /// Maximum number of hosts in a request for offers. A stack that needs more asks for all.
@@ -53,6 +54,7 @@ pub(crate) struct Supply<'a> {
     wanted: Vec<(AgentId, Resources)>,
     hosts: BTreeSet<&'a Arc<str>>,
     sizes: Vec<Quantities>,
+    pub(super) longest_wait: LongestWait,
     /// Hash of the slots that wait and of their agents. If it changes, an offer that was declined may be
     /// useful.
     key: u64,
@@ -80,6 +82,7 @@ impl<'a> Supply<'a> {
             wanted: Vec::new(),
             hosts: BTreeSet::new(),
             sizes: Vec::new(),
+            longest_wait: LongestWait::default(),
             key: 0,
         }
     }
@@ -194,9 +197,12 @@ impl<'a> Supply<'a> {
         }
 
         let needs_offers = !self.hosts.is_empty();
-        let is_new_demand = self.stack.demand != Some(self.key) || !used.is_empty();
+        let demand = self.longest_wait.demand();
+        let is_new_demand = self.stack.demand != Some(self.key)
+            || declared(self.state, self.stack) != demand
+            || !used.is_empty();
         step.offers = if needs_offers && is_new_demand {
-            Some(OfferRequest::Revive(self.key, self.rules()))
+            Some(OfferRequest::Revive(self.key, self.rules(), demand.cloned().map(Box::new)))
         } else if !needs_offers && self.stack.demand.is_some() {
             Some(OfferRequest::Suppress)
         } else {

@@ -11,6 +11,7 @@ mod conditions;
 mod consent;
 mod data;
 mod definitions;
+mod demand;
 mod health;
 mod images;
 mod jobs;

@@ -127,6 +127,8 @@ impl ApplyContext<'_> {
             registered: self.at.wall,
             reregistered: None,
             is_deactivated: false,
+            demand: None,
+            waits: Default::default(),
         };
         self.state.frameworks.insert(id, Arc::new(framework));
     }

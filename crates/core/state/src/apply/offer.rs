@@ -11,7 +11,7 @@ use mesarch_types::{
 use crate::{
     apply_context::{ApplyContext, Rescind},
     change::{Change, Released},
-    command::{DeclineOffers, IssueOffers, OfferItem, Refuse, RescindOffers},
+    command::{DeclineOffers, IssueOffers, OfferItem, RecordWaits, Refuse, RescindOffers},
     effect::Effect,
     filters::SHORT_REFUSAL_MAX,
     model::{Holder, Offer, ledger::LedgerKind},
@@ -145,6 +145,18 @@ impl ApplyContext<'_> {
             let (framework, role) = holder;
             self.state.filters.insert((framework, role, agent.clone()), filter, now);
         }
+    }
+
+    /// Stores waits. No index follows them, so this reports no change.
+    pub(crate) fn record_waits(&mut self, c: RecordWaits) -> Outcome {
+        for (id, role, wait) in c.waits {
+            let Some(framework) = self.framework_mut(&id) else { continue };
+            match wait {
+                Some(wait) => framework.waits.insert(role, wait),
+                None => framework.waits.remove(&role),
+            };
+        }
+        Outcome::Done
     }
 
     /// Withdraws offers. Offers that no longer exist are ignored.

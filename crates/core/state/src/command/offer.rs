@@ -1,6 +1,6 @@
 //! Commands that issue, accept, decline and rescind offers.
 
-use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, OfferId, Resources, Role};
+use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, OfferId, Resources, Role, Wait};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -95,6 +95,14 @@ pub struct DeclineOffers {
     /// Offer filter for the declined resources.
     #[n(2)]
     pub refuse: Refuse,
+}
+
+/// See [`Command::RecordWaits`](super::Command::RecordWaits). Unknown frameworks are ignored.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct RecordWaits {
+    /// The waits that have changed; `None` for those that have ended.
+    #[n(0)]
+    pub waits: Vec<(FrameworkId, Role, Option<Wait>)>,
 }
 
 /// See [`Command::RescindOffers`](super::Command::RescindOffers). Offers that no longer exist are ignored.

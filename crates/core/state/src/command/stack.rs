@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::TaskInfo;
 use mesarch_types::{
-    AgentId, Epoch, FrameworkId, OfferId, Resources, TaskId, WallMillis, cbor, data::VolumeId,
+    AgentId, Demand, Epoch, FrameworkId, OfferId, Resources, TaskId, WallMillis, cbor, data::VolumeId,
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
@@ -205,7 +205,21 @@ pub enum OfferRequest {
     Suppress,
     /// Offers that fit these rules, also declined ones. The number identifies the request.
     #[n(1)]
-    Revive(#[n(0)] u64, #[n(1)] OfferRules),
+    Revive(#[n(0)] u64, #[n(1)] OfferRules, #[n(2)] Option<Box<SlotDemand>>),
+}
+
+/// The waiting slot that determines a stack's order within its role, and its hold.
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct SlotDemand {
+    /// Name of the service.
+    #[n(0)]
+    pub service: String,
+    /// The slot.
+    #[n(1)]
+    pub slot: SlotId,
+    /// The room that the slot needs.
+    #[n(2)]
+    pub demand: Demand,
 }
 
 /// A change of the records of one service.

@@ -1,16 +1,20 @@
 //! Frameworks, present and removed, and their undelivered events.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, OrdSet, Vector};
 use mesarch_types::{
     AgentId, Epoch, ExecutorId, FrameworkCapability, FrameworkId, Millis, OfferId, OperationId,
-    OperationState, Reason, Role, Source, StreamId, TaskId, TaskState, WallMillis, cbor, view::FrameworkView,
+    OperationState, Reason, Role, Source, StreamId, TaskId, TaskState, Wait, WallMillis, cbor,
+    view::FrameworkView,
 };
 use minicbor::{Decode, Encode};
 
 use super::Task;
-use crate::command::{FrameworkSpec, OutboxPosition};
+use crate::command::{FrameworkSpec, OutboxPosition, SlotDemand};
 
 /// Maximum number of items in the outbox of a disconnected framework. A full outbox drops the oldest RESCIND
 /// or FAILURE, or the oldest update if it contains neither. Frameworks recover from either loss by
@@ -84,6 +88,12 @@ pub struct Framework {
     /// True if the driver of the newest subscription has aborted.
     #[n(11)]
     pub is_deactivated: bool,
+    /// The demand of a stack that wants offers.
+    #[n(12)]
+    pub demand: Option<Box<SlotDemand>>,
+    /// The leader's last record of the framework's long waits and holds, by role.
+    #[cbor(n(13), default, skip_if = "cbor::is_default")]
+    pub waits: BTreeMap<Role, Wait>,
 }
 
 /// Connection state of a framework.

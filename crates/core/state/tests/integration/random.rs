@@ -211,6 +211,7 @@ fn kind(command: &Command) -> &'static str {
         Command::AcceptOffers(_) => "AcceptOffers",
         Command::DeclineOffers(_) => "DeclineOffers",
         Command::RescindOffers(_) => "RescindOffers",
+        Command::RecordWaits(_) => "RecordWaits",
         Command::RecordUpdates(_) => "RecordUpdates",
         Command::AcknowledgeUpdates(_) => "AcknowledgeUpdates",
         Command::AgentForgot(_) => "AgentForgot",

@@ -73,6 +73,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::DeactivateFramework(_)
         | Command::ExpireFailover(_)
         | Command::RescindOffers(_)
+        | Command::RecordWaits(_)
         | Command::AgentForgot(_)
         | Command::ExecutorExited(_)
         | Command::ResourcesStored(_)

@@ -167,6 +167,18 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
             "Other frameworks come first",
             "They have a smaller share or a higher priority.",
         ),
+        Reason::Gathering => fixed(
+            30,
+            Blocks,
+            "Room is held for the framework",
+            "It gets an offer when enough tasks have ended.",
+        ),
+        Reason::HeldForOther { .. } => fixed(
+            31,
+            Blocks,
+            "The free resources are held for another framework",
+            "That framework waits until enough room for its task is free.",
+        ),
         Reason::WaitsForTick { .. } | Reason::Paced { .. } | Reason::InTurn => {
             fixed(16, Harmless, "The framework gets the next offer", "")
         }

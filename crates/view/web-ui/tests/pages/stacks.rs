@@ -102,7 +102,7 @@ impl Shop {
         };
         shop.change(StackChange::Create { framework, revision: revision(spec), is_detached_run });
         shop.step(StepStack {
-            offers: Some(OfferRequest::Revive(0, Default::default())),
+            offers: Some(OfferRequest::Revive(0, Default::default(), None)),
             ..Default::default()
         });
         shop.act([BeginRollout]);

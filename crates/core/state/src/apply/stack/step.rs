@@ -18,7 +18,7 @@ use crate::{
     change::Change,
     command::{
         AnswerInverseOffers, DeclineOffers, FrameworkRoles, InstanceLaunch, Launch, OfferRequest,
-        PlaceChange, Refuse, RequestKill, ServiceAction, StepStack, TaskSpec, ValidatedTask,
+        PlaceChange, Refuse, RequestKill, ServiceAction, SlotDemand, StepStack, TaskSpec, ValidatedTask,
     },
     model::stack::{ACTIVE_RUNS_MAX, EventKind, Instance, Phase, Place, Run, Slot, Stack, StopReason},
     outcome::{CommandRejection, Outcome},
@@ -416,9 +416,16 @@ impl ApplyContext<'_> {
         Ok(TaskSpec { id, info: instructions.attach(info.encode_to_vec().into()), resources, executor: None })
     }
 
+    fn declare_demand(&mut self, stack: &Stack, demand: Option<Box<SlotDemand>>) {
+        if let Some(framework) = self.framework_mut(&stack.framework) {
+            framework.demand = demand;
+        }
+    }
+
     fn request_offers(&mut self, stack: &mut Stack, request: OfferRequest) -> Result<(), CommandRejection> {
         let all_roles = FrameworkRoles { framework: stack.framework.clone(), roles: [].into() };
-        let OfferRequest::Revive(key, rules) = request else {
+        let OfferRequest::Revive(key, rules, demand) = request else {
+            self.declare_demand(stack, None);
             stack.demand = None;
             self.drop_refusals(&stack.framework);
             self.suppress(all_roles)?;
@@ -426,6 +433,7 @@ impl ApplyContext<'_> {
         };
 
         stack.demand = Some(key);
+        self.declare_demand(stack, demand);
         let version = self.epoch();
         if let Some(framework) =
             self.framework_mut(&stack.framework).filter(|known| *known.spec.rules != rules)

@@ -112,7 +112,7 @@ impl Driver {
         step.inverse_offers =
             self.state.inverse_offers_of(&stack.framework).into_iter().map(|(_, offer)| offer.id).collect();
         step.offers = Some(if b < 240 {
-            OfferRequest::Revive(b.into(), OfferRules::default())
+            OfferRequest::Revive(b.into(), OfferRules::default(), None)
         } else {
             OfferRequest::Suppress
         });

@@ -1,0 +1,151 @@
+//! Offers the holds that fit, and lets the others count as used for the rest of a plan.
+
+use mesarch_types::{FrameworkId, Millis, Resources, Role};
+
+use super::{fits, take_up_to, usable};
+use crate::{
+    allocation_cycle::{AgentRemainder, AllocationCycle},
+    allocator::Allocator,
+    index::{AgentIx, ClientIx},
+    quota::counts,
+    resource_kinds::{Amount, FreeResources},
+};
+
+/// The amounts that one hold adds to the accounting.
+#[derive(Debug)]
+pub(crate) struct HoldBooking {
+    client: ClientIx,
+    /// The whole hold, which counts in shares.
+    share: Vec<Amount>,
+    /// The unreserved part that is free already. It uses quota, and is no headroom for guarantees.
+    gathered: Vec<Amount>,
+    /// The part that others still use. It only uses quota.
+    missing: Vec<Amount>,
+}
+
+impl Allocator {
+    /// Offers or books each hold. Only the holds that come before a hold count against it.
+    pub(crate) fn serve_holds(&mut self, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
+        let mut bookings = Vec::new();
+        for client in self.owners_in_order() {
+            if cycle.plans.len() >= cycle.offers_max || !self.offer_hold(client, cycle) {
+                bookings.push(self.book_hold(client));
+            }
+        }
+        bookings
+    }
+
+    /// Books the holds of all frameworks but `except`.
+    pub(crate) fn book_holds(&mut self, except: &FrameworkId) -> Vec<HoldBooking> {
+        let except = self.clients.framework(except);
+        let mut bookings = Vec::new();
+        for client in self.owners_in_order() {
+            if Some(self.clients.get(client).framework) != except {
+                bookings.push(self.book_hold(client));
+            }
+        }
+        bookings
+    }
+
+    pub(crate) fn unbook_holds(&mut self, bookings: &[HoldBooking]) {
+        for booking in bookings {
+            self.tree.subtract_held(self.clients.get(booking.client).leaf, &booking.share);
+            self.book_hold_in_quota(booking, -1);
+        }
+        self.holds.gathered.clear();
+    }
+
+    /// Removes what the booked holds have gathered from the free resources of an agent.
+    pub(crate) fn without_holds(&mut self, agent_ix: AgentIx, free: FreeResources) -> FreeResources {
+        let Some(gathered) = self.holds.gathered.get(&agent_ix) else { return free };
+        self.kinds.free_resources(free.resources.saturating_sub(gathered), &self.config.min_allocatable)
+    }
+
+    /// The free resources of an agent that a role can use beside the booked holds.
+    pub(super) fn free_for(&self, role: &Role, agent_ix: AgentIx) -> Resources {
+        let free = usable(&self.agents.slots[agent_ix].free_resources(), role);
+        match self.holds.gathered.get(&agent_ix) {
+            Some(gathered) => free.saturating_sub(gathered),
+            None => free,
+        }
+    }
+
+    /// The known agents of a client's hold, once for each task.
+    pub(super) fn places_of(&self, client: ClientIx) -> Vec<AgentIx> {
+        let places = self.holds.waiting[&client].wait.hold.iter().flat_map(|hold| &hold.places);
+        places.filter_map(|agent| self.agents.find(agent)).collect()
+    }
+
+    /// Plans an offer for a hold of one task. Returns false if the task fits nowhere.
+    fn offer_hold(&mut self, client: ClientIx, cycle: &mut AllocationCycle) -> bool {
+        if self.holds.waiting[&client].demand.tasks > 1 {
+            return false;
+        }
+
+        // Another agent may have room sooner. In the later stages, the hold would count against its owner.
+        let mut agents = self.places_of(client);
+        agents.extend(self.agents.dirty.ones().map(AgentIx));
+        for agent_ix in agents {
+            if let Some((mut remainder, resources)) = self.offer_for_demand(client, agent_ix, cycle.now) {
+                *self.holds.gathered.entry(agent_ix).or_default() += &resources;
+                self.give(&mut remainder, client, resources, cycle);
+                return true;
+            }
+        }
+        false
+    }
+
+    fn offer_for_demand(
+        &mut self,
+        client: ClientIx,
+        agent_ix: AgentIx,
+        now: Millis,
+    ) -> Option<(AgentRemainder, Resources)> {
+        let demand = &self.holds.waiting[&client].demand;
+        let agent = &mut self.agents.slots[agent_ix];
+        let free = agent.free(&mut self.kinds, &self.config.min_allocatable);
+        if !fits(&demand.size, &free.resources) || !demand.allows(&agent.id) {
+            return None;
+        }
+
+        // `remainder` resets the agent's marks, so the later stages must visit the agent too.
+        self.agents.dirty.set(agent_ix.0);
+        let remainder = self.remainder(agent_ix)?;
+        let offer = self.eligibility(agent_ix, now).in_any_stage(client, &remainder.free_resources).ok()?;
+        let size = &self.holds.waiting[&client].demand.size;
+        if fits(size, &offer.resources) { Some((remainder, offer.resources)) } else { None }
+    }
+
+    fn book_hold(&mut self, client: ClientIx) -> HoldBooking {
+        let size = self.holds.waiting[&client].demand.size.clone();
+        let mut booking =
+            HoldBooking { client, share: Vec::new(), gathered: Vec::new(), missing: Vec::new() };
+        for agent_ix in self.places_of(client) {
+            let gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
+            self.kinds.amounts(&gathered, &mut booking.gathered, counts);
+            for (name, amount) in size.iter() {
+                let kind = self.kinds.number(name);
+                booking.share.push((kind, amount.0));
+                booking.missing.push((kind, amount.saturating_sub(gathered.size_of(name)).0));
+            }
+            *self.holds.gathered.entry(agent_ix).or_default() += &gathered;
+        }
+
+        self.tree.replace_held(self.clients.get(client).leaf, &booking.share);
+        self.book_hold_in_quota(&booking, 1);
+        booking
+    }
+
+    /// Takes the quota of a hold (`sign` 1), or releases it (−1).
+    fn book_hold_in_quota(&mut self, booking: &HoldBooking, sign: i64) {
+        let quota = self.clients.get(booking.client).quota;
+        for (kind, amount) in &booking.gathered {
+            self.quotas.give(quota, *kind, amount.wrapping_mul(sign));
+        }
+
+        let Some(quota) = quota else { return };
+        for (kind, amount) in &booking.missing {
+            self.quotas.consume(quota, *kind, amount.wrapping_mul(sign));
+        }
+    }
+}

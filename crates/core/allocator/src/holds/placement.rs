@@ -1,0 +1,163 @@
+//! Chooses the agents of a new hold.
+//!
+//! An agent is *suitable* if constraints, room and quota would allow the task beside services alone. All
+//! other tasks may end. Their run times are unknown, but a task that has run for long tends to run on.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use mesarch_types::{AgentId, Demand, LaunchId, Quantities, Resources};
+
+use super::{excess, fits, take_up_to, usable};
+use crate::{
+    allocator::Allocator,
+    eligibility::Refusal,
+    filter::blocked_until,
+    hash::mix,
+    index::{AgentIx, ClientIx},
+    quota::counts,
+};
+
+/// Maximum number of agents that one search compares. With more, each search takes another sample.
+const SEARCH_AGENTS_MAX: usize = 512;
+
+/// The facts about running work that the allocator does not track. Resources have no allocated role.
+pub trait Workload {
+    /// The resources of the services on an agent.
+    fn services_on(&self, agent: &AgentId) -> Resources;
+
+    /// The quota that the services of a top-level role use.
+    fn services_of(&self, team: &str) -> Quantities;
+
+    /// The regular tasks on an agent that belong to no service.
+    fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)>;
+}
+
+/// Room for one task on a suitable agent.
+struct Candidate {
+    agent_ix: AgentIx,
+    /// The oldest task that must end; `None` if no task is in the way.
+    obstacle: Option<LaunchId>,
+    /// The quota that the task would use.
+    quota: Quantities,
+}
+
+impl Allocator {
+    /// Returns true if an agent could be offered for a task of the demand, were it empty.
+    pub(super) fn can_take(&self, client: ClientIx, demand: &Demand, agent_ix: AgentIx) -> bool {
+        let agent = &self.agents.slots[agent_ix];
+        if !self.is_offerable(agent_ix) || !demand.allows(&agent.id) || !fits(&demand.size, agent.total()) {
+            return false;
+        }
+
+        match self.eligibility(agent_ix, self.now).admit(client) {
+            Ok(_) => true,
+            // A stack narrows its constraints to its best agent for a short time.
+            Err(Refusal::Constraint) => demand.agents.is_some(),
+            Err(_) => false,
+        }
+    }
+
+    pub(super) fn agents_to_search(&self, client: ClientIx) -> Vec<AgentIx> {
+        let demand = &self.holds.waiting[&client].demand;
+        let mut agents: Vec<AgentIx> = match &demand.agents {
+            Some(named) => named.iter().filter_map(|agent| self.agents.find(agent)).collect(),
+            None => self.agents.slots.iter().map(|(agent_ix, _)| agent_ix).collect(),
+        };
+
+        let start = mix(self.now.0) as usize % agents.len().max(1);
+        agents.rotate_left(start);
+        let possible = agents.into_iter().filter(|agent_ix| self.can_take(client, demand, *agent_ix));
+        possible.take(SEARCH_AGENTS_MAX).collect()
+    }
+
+    /// Returns an agent for each task of the client's demand; `None` if too few are suitable.
+    pub(super) fn choose_places(
+        &self,
+        client: ClientIx,
+        agents: &[AgentIx],
+        workload: &impl Workload,
+    ) -> Option<Vec<AgentIx>> {
+        let mut candidates: Vec<Candidate> =
+            agents.iter().flat_map(|agent_ix| self.candidates_on(client, *agent_ix, workload)).collect();
+
+        // Prefer agents without holds, then those where nothing or only young tasks are in the way.
+        let held: BTreeSet<&AgentId> = self.holds.all().flat_map(|(_, hold)| &hold.places).collect();
+        candidates.sort_by_key(|candidate| {
+            let agent = &self.agents.slots[candidate.agent_ix].id;
+            (held.contains(agent), candidate.obstacle.map(Reverse), agent)
+        });
+
+        let bounds = self.quota_beside_services(client, workload);
+        let mut quota = Quantities::default();
+        let mut places = Vec::new();
+        for candidate in candidates {
+            let with_candidate = quota.saturating_add(&candidate.quota);
+            if !excess(&with_candidate, &bounds).is_empty() {
+                continue;
+            }
+
+            quota = with_candidate;
+            places.push(candidate.agent_ix);
+            if places.len() == self.holds.waiting[&client].demand.tasks as usize {
+                return Some(places);
+            }
+        }
+        None
+    }
+
+    /// Returns a candidate for each task of the demand that fits on an agent beside its services.
+    fn candidates_on(&self, client: ClientIx, agent_ix: AgentIx, workload: &impl Workload) -> Vec<Candidate> {
+        let demand = &self.holds.waiting[&client].demand;
+        let role = &self.clients.get(client).role;
+        let agent = &self.agents.slots[agent_ix];
+        let mut room = usable(&agent.total().saturating_sub(&workload.services_on(&agent.id)), role);
+
+        let mut tasks = workload.tasks_on(&agent.id);
+        tasks.sort_by_key(|(launch, _)| *launch);
+        let mut in_use = Resources::sum(tasks.iter().map(|(_, resources)| resources));
+
+        let mut obstacle = None;
+        let mut candidates = Vec::new();
+        while candidates.len() < demand.tasks as usize && fits(&demand.size, &room) {
+            // A client that has declined this much does not wait because of its size.
+            let place = take_up_to(&demand.size, &room);
+            if blocked_until(agent, &self.clients, client, &place, self.now).is_some() {
+                break;
+            }
+
+            // Let the youngest tasks end until there is room.
+            while !fits(&demand.size, &room.saturating_sub(&in_use))
+                && let Some((launch, resources)) = tasks.pop()
+            {
+                in_use = in_use.saturating_sub(&resources);
+                obstacle = Some(launch);
+            }
+
+            room = room.saturating_sub(&place);
+            candidates.push(Candidate { agent_ix, obstacle, quota: place.filter(counts).quantities() });
+        }
+        candidates
+    }
+
+    /// The most that a client could get under its limit and the guarantees of other roles, if its role ran
+    /// only services. Resources without an entry are unlimited.
+    fn quota_beside_services(&self, client: ClientIx, workload: &impl Workload) -> Quantities {
+        let entry = self.clients.get(client);
+        let limits = entry.quota.map(|quota| self.quotas.get(quota).quota.limits().clone());
+        let mut bounds = limits.unwrap_or_default();
+
+        if !self.guarantee_covers(client, &self.holds.waiting[&client].demand) {
+            let mut guaranteed = Quantities::default();
+            for other in self.quotas.all().filter(|quota| Some(*quota) != entry.quota) {
+                guaranteed = guaranteed.saturating_add(self.quotas.get(other).quota.guarantees());
+            }
+            let rest = self.kinds.cluster_total().saturating_sub(&guaranteed);
+            for (name, _) in guaranteed.iter() {
+                let lowest = bounds.get_exact(name).map_or(rest.get(name), |limit| limit.min(rest.get(name)));
+                bounds.set(name.clone(), lowest);
+            }
+        }
+
+        bounds.saturating_sub(&workload.services_of(entry.role.top_level()))
+    }
+}

@@ -1,0 +1,294 @@
+//! Holds, and the order within a role.
+
+use std::collections::BTreeMap;
+
+use mesarch_allocator::{Reason, Workload};
+use mesarch_types::{AgentId, Demand, DemandKind, LaunchId, Millis, Quantities, Quota, Resources, Wait};
+
+use crate::world::{MANY, World, framework, r};
+
+#[derive(Default)]
+struct Running {
+    services: BTreeMap<&'static str, Resources>,
+    service_quota: Quantities,
+}
+
+impl Workload for Running {
+    fn services_on(&self, agent: &AgentId) -> Resources {
+        self.services.get(agent.as_str()).cloned().unwrap_or_default()
+    }
+
+    fn services_of(&self, _: &str) -> Quantities {
+        self.service_quota.clone()
+    }
+
+    fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {
+        vec![(LaunchId { index: u64::from(agent.as_str() == "young"), position: 0 }, r("cpus:4"))]
+    }
+}
+
+/// The agents `old` and `young` with 4 CPUs each. The framework `stream` in the role `batch` fills them.
+#[derive(Default)]
+struct Cluster {
+    world: World,
+    running: Running,
+}
+
+fn q(text: &str) -> Quantities {
+    text.parse().expect("well-formed")
+}
+
+fn job(size: &str) -> Demand {
+    Demand::one_task(q(size))
+}
+
+impl Cluster {
+    fn full() -> Self {
+        let mut cluster = Self::default();
+        cluster.world.add_framework("stream", &["batch"]);
+        cluster.world.add_agent("old", "cpus:4");
+        cluster.world.add_agent("young", "cpus:4");
+        cluster.world.news.clear();
+        cluster
+    }
+
+    /// The framework `large` has waited for 10 s, and has a hold on `young`.
+    fn with_hold(role: &str) -> Self {
+        let mut cluster = Self::full();
+        cluster.declare("large", role, job("cpus:4"));
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), "young");
+        cluster
+    }
+
+    fn declare(&mut self, id: &str, role: &str, demand: Demand) {
+        let mut view = framework(id, &[role]);
+        view.min_allocatable.insert(role.into(), vec![demand.size.clone()]);
+        self.world.set_framework(view);
+        self.world.allocator.set_demand(&id.into(), Some(&demand), self.world.now);
+    }
+
+    fn set_quota(&mut self, role: &str, guarantees: &str, limits: &str) {
+        self.world.allocator.set_quota(Quota::stored(role.into(), &q(guarantees), q(limits)));
+    }
+
+    fn review(&mut self) {
+        self.world.allocator.review_holds(self.world.now, &self.running);
+        self.world.plan();
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.world.advance(1000);
+            self.review();
+        }
+    }
+
+    fn overtake_and_pass(&mut self, seconds: u64) {
+        self.world.allocator.note_task_size(&"stream".into(), &"batch".into(), &r("cpus:1"));
+        self.pass(seconds);
+    }
+
+    fn free(&mut self, agent: &str, resources: &str) {
+        self.world.freed("stream", "batch", agent, resources);
+        self.world.plan();
+    }
+
+    fn wait(&mut self, id: &str) -> Wait {
+        let mut waiters = self.world.allocator.waiters().into_iter();
+        waiters.find(|waiter| waiter.framework.as_str() == id).expect("it waits").wait
+    }
+
+    fn places(&mut self, id: &str) -> String {
+        let places = self.wait(id).hold.map(|hold| hold.places).unwrap_or_default();
+        places.iter().map(AgentId::as_str).collect::<Vec<_>>().join(" ")
+    }
+
+    fn reasons(&mut self, id: &str, agent: &str) -> Vec<Reason> {
+        let whys = self.world.allocator.explain(&id.into(), Some(&agent.into()), self.world.now);
+        whys.into_iter().map(|why| why.reason).collect()
+    }
+}
+
+#[test]
+fn an_overtaken_framework_gets_a_hold_after_10_seconds() {
+    let mut cluster = Cluster::full();
+    cluster.declare("large", "eng", job("cpus:4"));
+    cluster.overtake_and_pass(9);
+    assert_eq!(cluster.places("large"), "");
+    cluster.pass(1);
+    assert_eq!(cluster.places("large"), "young");
+}
+
+#[test]
+fn a_framework_that_waits_for_its_turn_gets_no_hold() {
+    let mut cluster = Cluster::full();
+    cluster.world.add_agent("own", "cpus:16");
+    cluster.world.freed("stream", "batch", "own", "cpus:16");
+    cluster.world.used("rich", "eng", "own", "cpus:16");
+    cluster.declare("rich", "eng", job("cpus:4"));
+    cluster.declare("small", "ops", job("cpus:1"));
+    cluster.overtake_and_pass(15);
+    assert_eq!([cluster.places("rich"), cluster.places("small")], ["", ""]);
+}
+
+#[test]
+fn a_hold_gathers_room_and_ends_with_its_offer() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.free("young", "cpus:3");
+    cluster.free("old", "cpus:1");
+    cluster.world.expect(&[("stream", "batch", "old", "cpus:1")]);
+    assert!(cluster.reasons("large", "young").contains(&Reason::Gathering));
+    assert!(cluster.reasons("stream", "young").contains(&Reason::HeldForOther { framework: "large".into() }));
+
+    cluster.free("young", "cpus:1");
+    cluster.world.expect(&[("large", "eng", "young", "cpus:4")]);
+    cluster.world.allocator.end_served_waits(&"large".into(), cluster.world.now);
+    assert_eq!(
+        cluster.wait("large"),
+        Wait { size: q("cpus:4"), since: cluster.world.now, ..Wait::default() }
+    );
+}
+
+#[test]
+fn a_hold_outlasts_a_rejected_plan() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.world.freed("stream", "batch", "young", "cpus:4");
+    assert_eq!(cluster.world.allocator.plan(cluster.world.now, MANY).len(), 1);
+    cluster.world.allocator.mark_dirty(&"young".into());
+    assert_eq!(cluster.places("large"), "young");
+}
+
+#[test]
+fn a_hold_counts_in_the_limit_for_all_but_its_owner() {
+    let mut cluster = Cluster::with_hold("batch");
+    cluster.set_quota("batch", "", "cpus:8");
+    cluster.free("old", "cpus:3");
+    cluster.world.expect(&[]);
+    cluster.free("old", "cpus:1");
+    cluster.world.expect(&[("large", "batch", "old", "cpus:4")]);
+}
+
+#[test]
+fn a_hold_counts_in_the_share_of_its_role() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.world.add_framework("colleague", &["eng"]);
+    cluster.world.add_framework("stranger", &["ops"]);
+    cluster.free("old", "cpus:1");
+    cluster.world.expect(&[("stranger", "ops", "old", "cpus:1")]);
+}
+
+#[test]
+fn unused_pieces_lead_to_a_hold_if_they_add_up() {
+    for (piece, places) in [("cpus:1", ""), ("cpus:2", "young")] {
+        let mut cluster = Cluster::full();
+        cluster.world.suppress("stream");
+        cluster.declare("large", "eng", job("cpus:4"));
+        cluster.free("old", piece);
+        cluster.free("young", piece);
+        cluster.pass(10);
+        assert_eq!(cluster.places("large"), places);
+    }
+}
+
+#[test]
+fn a_guarantee_gathers_on_one_agent() {
+    let mut cluster = Cluster::full();
+    cluster.set_quota("eng", "cpus:4", "");
+    cluster.declare("large", "eng", job("cpus:4"));
+    cluster.free("old", "cpus:2");
+    cluster.free("young", "cpus:2");
+    cluster.world.expect(&[]);
+    assert_eq!(cluster.reasons("large", "old"), [Reason::TooSmall], "no other role has a guarantee");
+
+    cluster.pass(10);
+    cluster.world.expect(&[("stream", "batch", "old", "cpus:2")]);
+    cluster.free("young", "cpus:2");
+    cluster.world.expect(&[("large", "eng", "young", "cpus:4")]);
+}
+
+#[test]
+fn a_replacement_at_once_takes_what_another_hold_has_gathered() {
+    for role in ["eng/web", "ops"] {
+        let mut cluster = Cluster::with_hold("eng");
+        cluster.free("young", "cpus:3");
+        cluster.declare("web", role, Demand { kind: DemandKind::Replacement, ..job("cpus:3") });
+        cluster.world.expect(&[]);
+        cluster.review();
+        cluster.world.expect(&[("web", role, "young", "cpus:3")]);
+    }
+}
+
+#[test]
+fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
+    let mut cluster = Cluster::full();
+    for (id, role) in [("first", "eng/a"), ("second", "eng/b"), ("other", "ops")] {
+        cluster.declare(id, role, job("cpus:4"));
+    }
+    cluster.overtake_and_pass(10);
+    assert_eq!(["first", "second", "other"].map(|id| cluster.places(id)), ["young", "", "old"]);
+    assert_eq!(cluster.world.allocator.waiters()[2].behind, Some("first".into()));
+}
+
+#[test]
+fn a_hold_expires_when_the_wait_doubles_without_a_gain() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.pass(4);
+    cluster.free("young", "cpus:1");
+    cluster.pass(15);
+    cluster.world.expect(&[]);
+
+    // The last gain was after 15 s.
+    cluster.pass(1);
+    cluster.world.expect(&[("stream", "batch", "young", "cpus:1")]);
+    assert_eq!(cluster.wait("large").expired_holds, 1);
+
+    cluster.pass(14);
+    assert_eq!(cluster.places("large"), "");
+    cluster.pass(1);
+    assert_eq!(cluster.places("large"), "young");
+}
+
+#[test]
+fn a_hold_leaves_an_agent_that_is_deactivated() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.world.update_agent("young", |agent| agent.active = false);
+    cluster.pass(1);
+    assert_eq!(cluster.places("large"), "old");
+}
+
+#[test]
+fn each_task_needs_a_suitable_agent() {
+    let beside_service = Running { services: [("young", r("cpus:1"))].into(), ..Running::default() };
+    let near_limit = Running { service_quota: q("cpus:17"), ..Running::default() };
+    for (demand, running, places) in [
+        (job("cpus:4"), beside_service, "old"),
+        (job("cpus:4"), near_limit, ""),
+        (Demand { agents: Some(["old".into()].into()), ..job("cpus:4") }, Running::default(), "old"),
+        (Demand { tasks: 3, ..job("cpus:2") }, Running::default(), "young young old"),
+        (Demand { tasks: 3, ..job("cpus:4") }, Running::default(), ""),
+    ] {
+        let mut cluster = Cluster { running, ..Cluster::full() };
+        cluster.set_quota("eng", "", "cpus:20");
+        cluster.declare("large", "eng", demand);
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), places);
+    }
+}
+
+#[test]
+fn services_come_first_then_the_smallest_share_then_the_oldest_job() {
+    let mut cluster = Cluster::full();
+    cluster.declare("a", "batch", Demand { submitted: Some(Millis(2)), ..job("cpus:1") });
+    cluster.declare("b", "batch", Demand { submitted: Some(Millis(1)), ..job("cpus:1") });
+    for next in ["b", "a", "b"] {
+        cluster.free("old", "cpus:1");
+        cluster.world.expect(&[(next, "batch", "old", "cpus:1")]);
+    }
+
+    cluster.declare("web", "batch", Demand { kind: DemandKind::Service, ..job("cpus:1") });
+    for _ in 0..3 {
+        cluster.free("young", "cpus:1");
+        cluster.world.expect(&[("web", "batch", "young", "cpus:1")]);
+    }
+}

@@ -1,0 +1,42 @@
+//! The demand that a stack declares to the allocator.
+
+use mesarch_proto::stack as pb;
+use mesarch_state::command::SlotDemand;
+use mesarch_types::{DemandKind, Scalar};
+
+use crate::cluster::*;
+
+fn sized(mut service: pb::Service, cpus: f64) -> pb::Service {
+    service.task.as_mut().unwrap().resources[0].scalar.as_mut().unwrap().value = cpus;
+    service
+}
+
+fn declared(cluster: &Cluster) -> Option<&SlotDemand> {
+    cluster.state().framework(&cluster.stack().framework).unwrap().demand.as_deref()
+}
+
+#[test]
+fn a_small_slot_does_not_hide_one_that_has_waited_longer() {
+    let services = [("full", 4.0), ("large", 3.0), ("a-small", 1.0)]
+        .map(|(name, cpus)| sized(service(name, "v1", 1), cpus));
+    let mut cluster = Cluster::new(1);
+    for count in 1..=3 {
+        cluster.deploy(&services[..count]).run(20);
+    }
+
+    let demand = &declared(&cluster).unwrap().demand;
+    assert_eq!((demand.kind, demand.size.get("cpus")), (DemandKind::Service, Scalar::from_units(3)));
+}
+
+#[test]
+fn a_lost_instance_is_declared_until_it_is_replaced() {
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[sized(service("web", "v1", 2), 3.0)]).run(120);
+    let lost = cluster.task("web.1").agent;
+    cluster.silence(&lost, false).run(20);
+    assert_eq!(declared(&cluster).unwrap().demand.kind, DemandKind::Replacement);
+
+    cluster.add_agent();
+    cluster.run(20);
+    assert_eq!(declared(&cluster), None);
+}
