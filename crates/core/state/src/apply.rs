@@ -26,6 +26,7 @@ mod term;
 mod termination;
 mod unreachable;
 mod update;
+pub(crate) mod victims;
 
 pub(crate) use agent_admin::GONE_AGENTS_MAX;
 pub use restore::DroppedRequests;

@@ -103,6 +103,7 @@ mod tests {
             acknowledged: None,
             is_ack_unconfirmed: false,
             kill: None,
+            preemption: None,
         }
     }
 

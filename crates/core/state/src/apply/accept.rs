@@ -360,6 +360,7 @@ impl ApplyContext<'_> {
             role: role.clone(),
             launch,
             shutdown_requested: false,
+            preemption: None,
             tasks: BTreeSet::new(),
         });
         self.add_holding(LedgerKind::Used, agent, holder, &resources);
@@ -381,6 +382,7 @@ impl ApplyContext<'_> {
             acknowledged: None,
             is_ack_unconfirmed: false,
             kill: None,
+            preemption: None,
         };
 
         let shared = task.spec.resources.shared().without_allocation();

@@ -151,8 +151,8 @@ impl ApplyContext<'_> {
 
             let launch = self.edit_task(&key, |task| {
                 let requested = task.kill.as_ref().and_then(|kill| kill.policy.clone());
-                task.kill =
-                    Some(Kill { policy: bounded_policy(requested, &task.spec.info, drain.max_grace_ns) });
+                let policy = bounded_policy(requested, &task.spec.info, drain.max_grace_ns);
+                task.kill = Some(Kill { policy, is_only_preemption: false });
                 task.launch
             });
             if is_attached && let Some(launch) = launch {

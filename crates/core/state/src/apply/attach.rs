@@ -88,6 +88,7 @@ impl ApplyContext<'_> {
             }
             if is_restored {
                 self.forget_ended_after_backup(&c.agent, &inventory, &mut returned);
+                self.cancel_preemptions(&c.agent, &mut returned);
             }
             if may_know_more || is_new_since_backup {
                 self.record_uses_since_backup(std::mem::take(&mut inventory.data_uses));

@@ -404,6 +404,7 @@ impl ApplyContext<'_> {
             acknowledged: item.acknowledged,
             is_ack_unconfirmed: false,
             kill: None,
+            preemption: None,
         }
     }
 
@@ -486,6 +487,7 @@ impl ApplyContext<'_> {
             role,
             launch: LaunchId::default(),
             shutdown_requested: false,
+            preemption: None,
             tasks: BTreeSet::new(),
         });
         self.take(LedgerKind::Used, &agent, &holder, &resources);

@@ -22,7 +22,7 @@ impl ApplyContext<'_> {
         let agent = task.agent.clone();
         let launch = task.launch;
         let policy = self.within_drain(&key, c.policy);
-        self.edit_task(&key, |task| task.kill = Some(Kill { policy }));
+        self.edit_task(&key, |task| task.kill = Some(Kill { policy, is_only_preemption: false }));
         if self.is_attached(&agent) {
             let (framework, task) = key;
             self.effect(Effect::KillTask { agent, framework, task, launch });

@@ -62,6 +62,9 @@ pub struct Task {
     /// Kill request of the framework. The leader repeats it whenever the agent attaches, until the task ends.
     #[n(11)]
     pub kill: Option<Kill>,
+    /// Set if the task is or was preempted: the message of its last status, which says for whom it made room.
+    #[cbor(n(12), with = "cbor")]
+    pub preemption: Option<Arc<str>>,
 }
 
 /// Tasks that were launched together and are sent to their agent as a unit. A group is kept until the agent
@@ -161,6 +164,10 @@ pub struct Kill {
     /// Canonical encoding of `mesos.v1.KillPolicy`, if the newest request contained one.
     #[cbor(n(0), with = "cbor")]
     pub policy: Option<Bytes>,
+    /// True if a preemption is the only reason for the kill. Unlike other kills, it does not survive a
+    /// restore.
+    #[cbor(n(1), default, skip_if = "cbor::is_default")]
+    pub is_only_preemption: bool,
 }
 
 /// Status of a task: an update from an agent, or one that the masters generated.
@@ -194,6 +201,11 @@ impl Task {
     /// Key of the task in the state.
     pub fn key(&self) -> TaskKey {
         (self.framework.clone(), self.spec.id.clone())
+    }
+
+    /// Returns true if the task was chosen to make room for regular work. That stays true after its end.
+    pub fn is_victim(&self) -> bool {
+        self.preemption.is_some()
     }
 
     /// The last status that was recorded for the framework. Reconciliation returns this status.
@@ -306,9 +318,19 @@ pub struct Executor {
     /// attaches, until the executor ends.
     #[n(4)]
     pub shutdown_requested: bool,
+    /// Set if the executor is being preempted. See [`Task::preemption`].
+    #[cbor(n(5), with = "cbor")]
+    pub preemption: Option<Arc<str>>,
     /// The executor's tasks in the task table.
     #[cbor(skip)]
     pub tasks: BTreeSet<TaskId>,
+}
+
+impl Executor {
+    /// Returns true if the executor was chosen to make room for regular work.
+    pub fn is_victim(&self) -> bool {
+        self.preemption.is_some()
+    }
 }
 
 /// An outstanding offer of resources to a framework.
