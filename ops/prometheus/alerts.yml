@@ -223,7 +223,7 @@ groups:
           runbook: ops/docs/reference/alerts.md#mesarchagentstuck
 
       - alert: MesarchAgentRefusesTasks
-        expr: mesarch_agent_condition{condition="work_disk_full"} == 1
+        expr: mesarch_agent_condition{condition=~"work_disk_full|victims_stuck"} == 1
         for: 5m
         labels: {severity: warning}
         annotations:

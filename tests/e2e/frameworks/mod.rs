@@ -3,6 +3,7 @@
 mod duplicate_accept;
 mod failover_timeouts;
 mod forged_instructions;
+mod preemption;
 mod reservations;
 mod task_groups;
 pub(crate) mod task_lifecycle;

@@ -234,6 +234,12 @@ pub const METRICS: &[Metric] = &[
         "Tasks that ended, were refused or became unreachable while this master led, by state.",
     ),
     metric(
+        "mesarch_task_preemptions_total",
+        Kind::Counter,
+        Unit::Count,
+        "Tasks that ended by preemption while this master led. They count neither as outcomes nor as failures.",
+    ),
+    metric(
         "mesarch_master_agent_removals_total",
         Kind::Counter,
         Unit::Count,
@@ -496,7 +502,7 @@ pub const FURTHER: &[Metric] = &[
         "mesarch_agent_condition",
         Kind::Gauge,
         Unit::Count,
-        "1 while this agent has the condition: work_disk_full, no_engine, remaps_users, engine_stopped, engine_hangs, engine_disk_full or packet_rules_missing.",
+        "1 while this agent has the condition: work_disk_full, victims_stuck, no_engine, remaps_users, engine_stopped, engine_hangs, engine_disk_full or packet_rules_missing.",
     ),
     metric("mesarch_raft_commands_open", Kind::Gauge, Unit::Count, "Proposed commands without a result yet."),
     metric("mesarch_raft_entry_commands", Kind::Histogram, Unit::Count, "Commands in a log entry."),

@@ -26,11 +26,13 @@ pub enum AgentCondition {
     PacketRulesMissing = 5,
     /// The Docker Engine runs with `userns-remap`, so teams can run ordinary images. This is no fault.
     RemapsUsers = 6,
+    /// Preempted tasks do not end although they were killed, so resources that seem free are in use.
+    VictimsStuck = 7,
 }
 
 impl AgentCondition {
     /// All conditions.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::NoEngine,
         Self::WorkDiskFull,
         Self::EngineStopped,
@@ -38,6 +40,7 @@ impl AgentCondition {
         Self::EngineDiskFull,
         Self::PacketRulesMissing,
         Self::RemapsUsers,
+        Self::VictimsStuck,
     ];
 
     /// The name in metrics and logs.
@@ -50,6 +53,7 @@ impl AgentCondition {
             Self::EngineDiskFull => "engine_disk_full",
             Self::PacketRulesMissing => "packet_rules_missing",
             Self::RemapsUsers => "remaps_users",
+            Self::VictimsStuck => "victims_stuck",
         }
     }
 
@@ -74,6 +78,11 @@ impl AgentConditions {
     /// Returns true if the set has no condition.
     pub fn is_empty(self) -> bool {
         self.0 == 0
+    }
+
+    /// Returns true if the agent must get no new work of any kind.
+    pub fn bars_all_work(self) -> bool {
+        self.contains(AgentCondition::WorkDiskFull) || self.contains(AgentCondition::VictimsStuck)
     }
 
     /// Returns the conditions that an operator must repair.

@@ -7,18 +7,21 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, TaskKey,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, Resources, TaskKey,
 };
 
 use crate::{
     DurableState, ExecutorEvent, ExecutorKey, Input, LinkRefusal, MasterMessage, Now, Output, Record, Run,
     ToMaster,
     deadlines::{Deadline, Deadlines},
+    room::BlockedLaunch,
 };
 
-/// Timeouts and intervals, all in milliseconds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The size of the agent, and its timeouts and intervals in milliseconds.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
+    /// The resources that the agent reports to the masters.
+    pub total: Resources,
     /// Maximum time from the start of an executor to its first SUBSCRIBE, and from a restart of the agent to
     /// the next SUBSCRIBE of an executor. The end of an executor's process is noticed earlier.
     pub registration_timeout: Millis,
@@ -37,6 +40,7 @@ pub struct Config {
 impl Default for Config {
     fn default() -> Self {
         Self {
+            total: Resources::default(),
             registration_timeout: Millis::from_secs(60),
             repeat_first: Millis::from_secs(10),
             repeat_max: Millis::from_secs(600),
@@ -55,6 +59,10 @@ pub struct Agent {
     pub(crate) deliveries: BTreeMap<TaskKey, DeliveryState>,
     pub(crate) runs: BTreeMap<ExecutorKey, RunState>,
     pub(crate) deadlines: Deadlines,
+    /// Launches that await room, by the launch id of their first task.
+    pub(crate) blocked: BTreeMap<LaunchId, BlockedLaunch>,
+    /// Victims that have not ended although they were killed.
+    pub(crate) stuck_victims: BTreeSet<Run>,
     /// Recently removed tasks that the masters may not know to be removed, oldest first.
     pub(crate) forgotten: VecDeque<(Millis, TaskKey, mesarch_types::UpdateUuid)>,
     /// Ended executors that the masters have not confirmed yet, at most
@@ -97,7 +105,7 @@ pub(crate) struct DeliveryState {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum DeliveryStage {
-    /// The task waits for the end of an earlier run of its executor.
+    /// The task waits for room, or for the end of an earlier run of its executor.
     Waiting,
     /// The task's executor run has not subscribed yet.
     Queued,
@@ -120,6 +128,8 @@ pub(crate) struct RunState {
     pub(crate) is_shutdown_pending: bool,
     /// The time that a command executor has for the kill of its task, once it has received that.
     pub(crate) kill_within: Option<Millis>,
+    /// For a victim, the time at which its grace period ends at the latest.
+    pub(crate) victim_deadline: Option<Millis>,
 }
 
 /// Phase of an executor run.
@@ -172,6 +182,8 @@ impl Agent {
             deliveries: BTreeMap::new(),
             runs: BTreeMap::new(),
             deadlines: Deadlines::default(),
+            blocked: BTreeMap::new(),
+            stuck_victims: BTreeSet::new(),
             forgotten: VecDeque::new(),
             exited: BTreeMap::new(),
             must_send_inventory: false,
@@ -208,6 +220,8 @@ impl Agent {
             Input::Shutdown(reason) => self.shut_down(&mut out, reason),
             Input::Timer => self.handle_due_deadlines(&mut out),
         }
+
+        self.review_blocked(&mut out);
         out.outputs
     }
 
@@ -298,6 +312,10 @@ impl Agent {
                 self.kill_task(out, &key, policy);
                 self.limit_kill(out, &key, grace);
             }
+            MasterMessage::PreemptTask { key, message } => self.preempt_task(out, &key, &message),
+            MasterMessage::PreemptExecutor { executor, message } => {
+                self.preempt_executor(out, &executor, &message)
+            }
             MasterMessage::Acknowledged { key, uuid } => self.acknowledged(out, &key, uuid),
             MasterMessage::ShutdownExecutor(executor) => self.shutdown_executor(out, &executor),
             MasterMessage::ShutdownFramework(framework) => {
@@ -329,6 +347,9 @@ impl Agent {
             match deadline {
                 Deadline::Repeat(key) => self.repeat_due(out, &key, at),
                 Deadline::Run(key) => self.run_due(out, &key, at),
+                Deadline::Victim(run) => self.victim_due(run),
+                // Each step ends with a review of the blocked launches.
+                Deadline::Room => {}
             }
         }
     }

@@ -1,5 +1,7 @@
 //! The handshake with a new leader: a digest of all settled tasks and a short list of the others.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use mesarch_types::{
     AgentId, FencingToken, FrameworkId, LaunchId, Millis, ResourceVersion, TaskKey, TaskState, UpdateUuid,
@@ -120,11 +122,14 @@ impl Agent {
             state: task.state,
             acknowledged: task.acknowledged,
         });
-        let own = self.durable.runs.iter().filter(|(_, run)| !run.spec.command);
+        // The masters must keep the resources of an executor that awaits room.
+        let blocked = self.blocked.values().map(|launch| (&launch.executor, &launch.spec));
+        let running = self.durable.runs.iter().map(|(key, run)| (key, &run.spec));
+        let own: BTreeMap<_, _> = blocked.chain(running).filter(|(_, spec)| !spec.command).collect();
         let frameworks = self.durable.frameworks.iter();
         Inventory {
             tasks: tasks.collect(),
-            executors: own.map(|(key, run)| (key.framework.clone(), run.spec.info.clone())).collect(),
+            executors: own.iter().map(|(key, spec)| (key.framework.clone(), spec.info.clone())).collect(),
             frameworks: frameworks.map(|(id, facts)| (id.clone(), facts.spec.info.clone())).collect(),
             newest: self.durable.newest,
             resources: Some(self.durable.resources.clone())

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use mesarch_types::{Millis, TaskKey};
 
-use crate::ExecutorKey;
+use crate::{ExecutorKey, Run};
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Deadline {
@@ -13,6 +13,10 @@ pub(crate) enum Deadline {
     Repeat(TaskKey),
     /// The deadline of an executor run has passed.
     Run(ExecutorKey),
+    /// A victim should have ended by now.
+    Victim(Run),
+    /// A launch has waited too long for room.
+    Room,
 }
 
 #[derive(Clone, Debug, Default)]

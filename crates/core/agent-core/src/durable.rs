@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, TaskId, TaskKey, TaskState,
-    UpdateUuid,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Resources, TaskId, TaskKey,
+    TaskState, UpdateUuid,
 };
 
-use crate::{ExecutorKey, ExecutorSpec, FrameworkSpec, Record, ResourceFacts, Run, TaskRecord, Update};
+use crate::{
+    ExecutorKey, ExecutorSpec, FrameworkSpec, Preemption, Record, ResourceFacts, Run, TaskRecord, Update,
+};
 
 /// Maximum number of ended launches that are remembered one by one. The watermark covers the older ones.
 pub const FINISHED_MAX: usize = 4096;
@@ -59,6 +61,8 @@ pub struct RunFacts {
     pub container: ContainerId,
     /// The executor.
     pub spec: ExecutorSpec,
+    /// Set if the run is a victim.
+    pub preemption: Option<Preemption>,
 }
 
 /// A task whose terminal update is not acknowledged yet.
@@ -80,6 +84,10 @@ pub struct TaskFacts {
     pub recent: VecDeque<UpdateUuid>,
     /// The launch id of the first task in the task group; `None` if the task was launched alone.
     pub group: Option<LaunchId>,
+    /// The task's resources, without those of its executor.
+    pub resources: Resources,
+    /// True if the task has not started because it does not fit beside preemptible work.
+    pub awaits_room: bool,
 }
 
 impl DurableState {
@@ -97,8 +105,14 @@ impl DurableState {
             }
             Record::FrameworkEnded(id) => self.end_framework(id),
             Record::Executor(run, spec) => {
-                let facts = RunFacts { container: run.container.clone(), spec: spec.clone() };
+                let facts =
+                    RunFacts { container: run.container.clone(), spec: spec.clone(), preemption: None };
                 self.runs.insert(run.key(), facts);
+            }
+            Record::Preempted(run, preemption) => {
+                if let Some(facts) = self.runs.get_mut(&run.key()) {
+                    facts.preemption = Some(preemption.clone());
+                }
             }
             Record::ExecutorEnded(run) => self.end_run(run),
             Record::Task(task) => self.put_task(task),
@@ -130,6 +144,9 @@ impl DurableState {
         }
         for (key, run) in &self.runs {
             records.push(Record::Executor(key.run(&run.container), run.spec.clone()));
+            if let Some(preemption) = &run.preemption {
+                records.push(Record::Preempted(key.run(&run.container), preemption.clone()));
+            }
         }
         for (key, task) in &self.tasks {
             records.extend(task.snapshot(key));
@@ -207,6 +224,8 @@ impl DurableState {
             updates: VecDeque::new(),
             recent: task.recent.iter().copied().collect(),
             group: task.group,
+            resources: task.resources.clone(),
+            awaits_room: task.awaits_room,
         };
         self.newest = self.newest.max(task.key.launch);
         self.tasks.insert(task.key.clone(), facts);
@@ -289,8 +308,8 @@ impl DurableState {
 }
 
 impl TaskFacts {
-    fn snapshot(&self, key: &TaskKey) -> Vec<Record> {
-        let task = TaskRecord {
+    pub(crate) fn record(&self, key: &TaskKey) -> TaskRecord {
+        TaskRecord {
             key: key.clone(),
             info: self.info.clone(),
             executor: self.executor.clone(),
@@ -299,8 +318,13 @@ impl TaskFacts {
             acknowledged: self.acknowledged,
             recent: self.recent.iter().copied().collect(),
             group: self.group,
-        };
-        let mut records = vec![Record::Task(task)];
+            resources: self.resources.clone(),
+            awaits_room: self.awaits_room,
+        }
+    }
+
+    fn snapshot(&self, key: &TaskKey) -> Vec<Record> {
+        let mut records = vec![Record::Task(self.record(key))];
         records.extend(self.updates.iter().map(|update| Record::Update(key.clone(), update.clone())));
         records
     }

@@ -65,6 +65,7 @@ impl Agent {
             used: false,
             is_shutdown_pending: false,
             kill_within: None,
+            victim_deadline: None,
         };
         self.runs.insert(run.key(), state);
     }
@@ -211,12 +212,16 @@ impl Agent {
     }
 
     pub(crate) fn shutdown_executor(&mut self, out: &mut StepOutput, executor: &ExecutorKey) {
+        for key in self.blocked_on(executor) {
+            self.kill_task(out, &key, Bytes::new());
+        }
+
         match self.runs.get(executor) {
             Some(state) => {
                 let run = executor.run(&state.container);
                 self.end_run(out, &run);
             }
-            None => self.report_exit(out, executor.clone(), UNKNOWN_STATUS),
+            None => self.report_exit_unless_run(out, executor.clone(), UNKNOWN_STATUS),
         }
     }
 
@@ -246,11 +251,17 @@ impl Agent {
         self.limit_grace(out, run);
     }
 
-    /// Shortens the time that a run has left to [`TEARDOWN_GRACE_MAX`] if its framework is removed.
+    /// Shortens the time that a run has left to [`TEARDOWN_GRACE_MAX`] if its framework is removed, and to
+    /// the deadline of a victim.
     pub(crate) fn limit_grace(&mut self, out: &StepOutput, run: &Run) {
-        let latest = out.now.mono.saturating_add(TEARDOWN_GRACE_MAX);
         let is_removed = self.ending(&run.framework);
-        if is_removed && self.present(run).is_some_and(|state| state.deadline > Some(latest)) {
+        let Some(state) = self.present(run) else { return };
+        let latest = match state.victim_deadline {
+            Some(deadline) => deadline,
+            None if is_removed => out.now.mono.saturating_add(TEARDOWN_GRACE_MAX),
+            None => return,
+        };
+        if state.deadline > Some(latest) {
             self.set_deadline(&run.key(), Some(latest));
         }
     }
@@ -362,8 +373,14 @@ impl Agent {
         let key = run.key();
         self.set_deadline(&key, None);
         self.runs.remove(&key);
+        self.stuck_victims.remove(run);
         if !self.ending(&run.framework) {
-            self.end_tasks_of(out, run, reason, message);
+            match self.preemption(run).cloned() {
+                Some(preemption) => {
+                    self.end_tasks_of(out, run, Reason::ContainerPreempted, &preemption.message)
+                }
+                None => self.end_tasks_of(out, run, reason, message),
+            }
         }
         let command = self.durable.runs.get(&key).is_some_and(|facts| facts.spec.command);
         self.commit(out, Record::ExecutorEnded(run.clone()));
@@ -376,7 +393,7 @@ impl Agent {
         }
     }
 
-    /// Reports the end of an executor, unless a run of it still exists.
+    /// Reports the end of an executor, unless a run of it still exists or awaits room.
     ///
     /// For the masters, the executor exists until this report. If tasks wait for a new run, `run_over` starts
     /// that run first, so the executor is not reported as ended in between.
@@ -387,7 +404,7 @@ impl Agent {
         status: i32,
     ) {
         let own = |facts: &crate::RunFacts| !facts.spec.command;
-        if !self.durable.runs.get(&executor).is_some_and(own) {
+        if !self.durable.runs.get(&executor).is_some_and(own) && self.blocked_on(&executor).is_empty() {
             self.report_exit(out, executor, status);
         }
     }
@@ -405,6 +422,7 @@ impl Agent {
             let state = match reason {
                 Reason::ExecutorReregistrationTimeout | Reason::AgentRestarted => TaskState::Gone,
                 _ if killed => TaskState::Killed,
+                Reason::ContainerPreempted => TaskState::Gone,
                 _ => TaskState::Failed,
             };
             self.report(out, &key, state, Some(reason), message);
@@ -419,7 +437,7 @@ impl Agent {
         let waits = |(key, task): &(&TaskKey, &crate::TaskFacts)| {
             let waiting =
                 self.deliveries.get(*key).is_some_and(|delivery| delivery.stage == DeliveryStage::Waiting);
-            waiting && task.executor.id == executor.executor && !task.state.is_terminal()
+            waiting && !task.awaits_room && task.executor.id == executor.executor && !task.state.is_terminal()
         };
         let tasks = self.durable.tasks_of_framework(&executor.framework).filter(waits);
         let mut waiting: Vec<(TaskKey, ExecutorSpec)> =

@@ -26,7 +26,7 @@ impl Driver {
     }
 
     pub(crate) fn fresh() -> Self {
-        Self { agent: Agent::new(Config::default()), now: Millis(0), stored: Vec::new(), links: 0 }
+        Self { agent: Agent::new(config()), now: Millis(0), stored: Vec::new(), links: 0 }
     }
 
     pub(crate) fn input(&mut self, input: Input) -> Vec<Output> {
@@ -72,7 +72,7 @@ impl Driver {
 
     /// Simulates a crash of the agent and a restart from its stored records.
     pub(crate) fn restart(&mut self) -> Vec<Output> {
-        let (agent, outputs) = Agent::recover(Config::default(), at(self.now), self.stored.clone());
+        let (agent, outputs) = Agent::recover(config(), at(self.now), self.stored.clone());
         self.agent = agent;
         self.keep(outputs)
     }
@@ -97,6 +97,14 @@ impl Driver {
     pub(crate) fn acknowledge(&mut self, name: &str, launch: u64, number: u8) -> Vec<Output> {
         self.master(MasterMessage::Acknowledged { key: key(name, launch), uuid: uuid(number) })
     }
+}
+
+fn config() -> Config {
+    Config { total: parse("cpus:4;gpus:1;ports:[1-9]"), ..Config::default() }
+}
+
+pub(crate) fn parse(resources: &str) -> Resources {
+    mesarch_types::parse_resources(resources, &mesarch_types::Role::any()).expect("well-formed")
 }
 
 pub(crate) fn at(now: Millis) -> Now {
@@ -143,7 +151,10 @@ pub(crate) fn launch(task: &str, launch: u64) -> RunTask {
             info: Bytes::from(format!("command executor of {task}")),
             command: true,
             shutdown_grace: GRACE,
+            resources: Resources::default(),
+            is_preemptible: false,
         },
+        resources: Resources::default(),
         converted: Resources::default(),
         refused: None,
         unavailable: None,
@@ -167,12 +178,14 @@ pub(crate) fn group(tasks: &[&str], number: u64) -> MasterMessage {
     MasterMessage::RunTaskGroup(RunTaskGroup { tasks: launches.collect(), size: tasks.len() })
 }
 
-fn custom_executor() -> ExecutorSpec {
+pub(crate) fn custom_executor() -> ExecutorSpec {
     ExecutorSpec {
         id: ExecutorId::from("E"),
         info: Bytes::from_static(b"own executor"),
         command: false,
         shutdown_grace: GRACE,
+        resources: Resources::default(),
+        is_preemptible: false,
     }
 }
 

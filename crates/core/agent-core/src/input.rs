@@ -165,6 +165,20 @@ pub enum MasterMessage {
         /// The grace period in `policy`, if it has one.
         grace: Option<Millis>,
     },
+    /// Ends a task and its executor to make room for regular work.
+    PreemptTask {
+        /// Identifies the launch.
+        key: TaskKey,
+        /// The message of the task's last status.
+        message: Arc<str>,
+    },
+    /// Ends an executor and its tasks to make room for regular work.
+    PreemptExecutor {
+        /// The executor.
+        executor: ExecutorKey,
+        /// The message of the last status of its tasks.
+        message: Arc<str>,
+    },
     /// The masters have committed a framework's acknowledgement.
     Acknowledged {
         /// Identifies the launch.
@@ -219,6 +233,8 @@ pub struct RunTask {
     pub framework: FrameworkSpec,
     /// The task's executor.
     pub executor: ExecutorSpec,
+    /// The task's resources, without those of its executor.
+    pub resources: Resources,
     /// Resources of the task and its executor that exist only because of an operation (reservations and
     /// volumes), without allocation info.
     pub converted: Resources,

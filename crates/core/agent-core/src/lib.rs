@@ -11,6 +11,7 @@
 //! | `agent.rs` | dispatch of inputs |
 //! | `task.rs`, `group.rs` | launching and killing tasks and task groups |
 //! | `executor.rs` | lifecycle of executors |
+//! | `victims.rs`, `room.rs` | preemption, and the launches that wait for it |
 //! | `updates.rs` | delivery of status updates |
 //! | `resources.rs` | reservations and volumes |
 //! | `attach.rs` | the handshake with a new leader |
@@ -59,8 +60,10 @@ mod output;
 mod record;
 mod recover;
 mod resources;
+mod room;
 mod task;
 mod updates;
+mod victims;
 
 #[cfg(test)]
 mod fixture;
@@ -74,4 +77,6 @@ pub use input::{
     ExecutorUpdate, FrameworkSpec, Input, MasterMessage, Now, Resume, RunTask, RunTaskGroup, Shutdown,
 };
 pub use output::{ExecutorEvent, LinkRefusal, Output, StartExecutor, ToMaster};
-pub use record::{Body, ExecutorKey, ExecutorSpec, Record, ResourceFacts, Run, TaskRecord, Update};
+pub use record::{
+    Body, ExecutorKey, ExecutorSpec, Preemption, Record, ResourceFacts, Run, TaskRecord, Update,
+};

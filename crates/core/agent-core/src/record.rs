@@ -59,6 +59,23 @@ pub struct ExecutorSpec {
     /// Maximum time between SHUTDOWN and the end of the executor. Then the agent kills it.
     #[n(3)]
     pub shutdown_grace: Millis,
+    /// The executor's own resources. Empty for the command executor.
+    #[n(4)]
+    pub resources: Resources,
+    /// True if the executor and its tasks run in a preemptible role.
+    #[n(5)]
+    pub is_preemptible: bool,
+}
+
+/// The preemption of an executor run.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Preemption {
+    /// The message of the last status of the run's tasks.
+    #[cbor(n(0), with = "cbor")]
+    pub message: Arc<str>,
+    /// The start of the grace period, which a restart of the agent must not extend.
+    #[n(1)]
+    pub since: WallMillis,
 }
 
 /// A status update.
@@ -123,7 +140,7 @@ pub enum Record {
     /// An executor run has ended.
     #[n(7)]
     ExecutorEnded(#[n(0)] Run),
-    /// A launch was accepted.
+    /// A launch was accepted. A launch that awaits room is stored again when it has found room.
     #[n(8)]
     Task(#[n(0)] TaskRecord),
     /// A task that waited for the end of an earlier run was assigned to this run.
@@ -141,6 +158,9 @@ pub enum Record {
     /// All launches up to this one have ended (snapshots only).
     #[n(13)]
     Watermark(#[n(0)] LaunchId),
+    /// An executor run must end to make room for regular work.
+    #[n(14)]
+    Preempted(#[n(0)] Run, #[n(1)] Preemption),
 }
 
 /// Content of [`Record::Task`]. A new launch has the state STAGING and no acknowledged update. Snapshots
@@ -172,6 +192,12 @@ pub struct TaskRecord {
     /// The launch id of the first task in the task group; `None` if the task was launched alone.
     #[n(7)]
     pub group: Option<LaunchId>,
+    /// The task's resources, without those of its executor.
+    #[n(8)]
+    pub resources: Resources,
+    /// True if the task has not started because it does not fit beside preemptible work.
+    #[n(9)]
+    pub awaits_room: bool,
 }
 
 /// The result of all operations on the agent's resources (reservations and volumes), at one position of the

@@ -33,7 +33,9 @@ impl Agent {
         agent.align_volumes(&mut out, agent.durable.resources.gone.clone());
         agent.restore_deliveries();
         agent.restore_runs(&out);
+        agent.restore_victims(&mut out);
         agent.start_all_waiting(&mut out);
+        agent.restore_blocked(&mut out);
         (agent, out.outputs)
     }
 

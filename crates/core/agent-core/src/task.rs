@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{ContainerId, FrameworkId, LaunchId, Reason, TaskKey, TaskState, UpdateUuid};
+use mesarch_types::{FrameworkId, LaunchId, Reason, Resources, TaskKey, TaskState, UpdateUuid};
 
 use crate::{
     Agent, ExecutorEvent, ExecutorKey, ExecutorSpec, LinkRefusal, Output, Record, Run, RunPhase, RunTask,
@@ -150,22 +150,34 @@ impl Agent {
         self.runs.get(executor).is_some_and(|run| run.phase != RunPhase::Ending)
     }
 
-    /// Accepts a task or a task group, and starts an executor run or sends the tasks to the existing one.
+    /// Accepts a task or a task group.
     pub(crate) fn admit(&mut self, out: &mut StepOutput, launches: Vec<RunTask>, group: Option<LaunchId>) {
         let Some(first) = launches.first() else { return };
         self.learn_framework(out, first);
+
+        let tasks = launches.into_iter().map(|launch| TaskRecord {
+            group,
+            resources: launch.resources,
+            ..TaskRecord::new(launch.key, launch.info, launch.executor)
+        });
+        self.start_or_block(out, tasks.collect());
+    }
+
+    /// Starts an executor run for a task or a task group, or sends the tasks to the existing run.
+    pub(crate) fn start_tasks(&mut self, out: &mut StepOutput, tasks: Vec<TaskRecord>) {
+        let Some(first) = tasks.first() else { return };
         let key = first.key.clone();
         let spec = first.executor.clone();
         let executor = ExecutorKey::new(&key.framework, &spec.id);
         let present = self.runs.get(&executor).map(|run| run.container.clone());
-        let joins = present.clone().filter(|_| !spec.command && self.usable(&executor));
+        // Another executor may have taken the id while the tasks awaited room.
+        let can_join = !spec.command && self.usable(&executor) && !self.clashes(&executor, &spec);
+        let joins = if can_join { present.clone() } else { None };
         let starts = present.is_none();
         let container =
             if starts { Some(crate::deterministic_ids::container(&executor, key.launch)) } else { joins };
-        let stage = if container.is_some() { DeliveryStage::Queued } else { DeliveryStage::Waiting };
-        for launch in launches {
-            self.deliveries.insert(launch.key.clone(), DeliveryState { stage, kill: None, repeat: None });
-            self.put_task(out, &launch.key, launch.info, launch.executor, (container.clone(), group));
+        for task in tasks {
+            self.put_task(out, TaskRecord { container: container.clone(), awaits_room: false, ..task });
         }
         match container {
             Some(container) if starts => self.start_run(out, executor.run(&container), spec),
@@ -181,25 +193,10 @@ impl Agent {
         }
     }
 
-    fn put_task(
-        &mut self,
-        out: &mut StepOutput,
-        key: &TaskKey,
-        info: Bytes,
-        executor: ExecutorSpec,
-        (container, group): (Option<ContainerId>, Option<LaunchId>),
-    ) {
-        let record = TaskRecord {
-            key: key.clone(),
-            info,
-            executor,
-            container,
-            state: TaskState::Staging,
-            acknowledged: None,
-            recent: Vec::new(),
-            group,
-        };
-        self.commit(out, Record::Task(record));
+    pub(crate) fn put_task(&mut self, out: &mut StepOutput, task: TaskRecord) {
+        let stage = if task.container.is_some() { DeliveryStage::Queued } else { DeliveryStage::Waiting };
+        self.deliveries.insert(task.key.clone(), DeliveryState { stage, kill: None, repeat: None });
+        self.commit(out, Record::Task(task));
     }
 
     /// Accepts a launch only to report that it will never run. If nothing else needs its executor, that is
@@ -213,11 +210,7 @@ impl Agent {
         self.learn_framework(out, &launch);
         let executor = ExecutorKey::new(&launch.key.framework, &launch.executor.id);
         let command = launch.executor.command;
-        self.put_task(out, &launch.key, launch.info, launch.executor, (None, None));
-        self.deliveries.insert(
-            launch.key.clone(),
-            DeliveryState { stage: DeliveryStage::Waiting, kill: None, repeat: None },
-        );
+        self.put_task(out, TaskRecord::new(launch.key.clone(), launch.info, launch.executor));
         self.report(
             out,
             &launch.key,
@@ -254,7 +247,9 @@ impl Agent {
 
     pub(crate) fn kill_task(&mut self, out: &mut StepOutput, key: &TaskKey, policy: Bytes) {
         let Some(task) = self.durable.tasks.get(key) else {
-            return self.kill_unknown(out, key);
+            let message = "Killed before it reached the agent";
+            let end = LaunchRejection::new(TaskState::Killed, Reason::TaskKilledDuringLaunch, message);
+            return self.kill_unknown(out, key, &end);
         };
         if task.state.is_terminal() {
             return;
@@ -288,8 +283,8 @@ impl Agent {
     }
 
     /// Handles a kill for an unknown launch: the launch has not arrived yet, or the agent has lost it. The
-    /// agent records the task as killed, so that the launch never runs.
-    fn kill_unknown(&mut self, out: &mut StepOutput, key: &TaskKey) {
+    /// agent records the task as ended, so that the launch never runs.
+    pub(crate) fn kill_unknown(&mut self, out: &mut StepOutput, key: &TaskKey, end: &LaunchRejection) {
         if self.ending(&key.framework) {
             return;
         }
@@ -298,11 +293,8 @@ impl Agent {
             LaunchStatus::Finished(uuid) => return self.forgot(out, key, uuid),
             LaunchStatus::Known | LaunchStatus::Outlived => return,
         }
-        self.put_task(out, key, Bytes::new(), ExecutorSpec::none(&key.task), (None, None));
-        self.deliveries
-            .insert(key.clone(), DeliveryState { stage: DeliveryStage::Waiting, kill: None, repeat: None });
-        let reason = Some(Reason::TaskKilledDuringLaunch);
-        self.report(out, key, TaskState::Killed, reason, "Killed before it reached the agent");
+        self.put_task(out, TaskRecord::new(key.clone(), Bytes::new(), ExecutorSpec::none(&key.task)));
+        self.report(out, key, end.state, Some(end.reason), &end.message);
     }
 
     pub(crate) fn forgot(&mut self, out: &mut StepOutput, key: &TaskKey, uuid: UpdateUuid) {
@@ -347,6 +339,24 @@ impl Agent {
     }
 }
 
+impl TaskRecord {
+    /// Creates the record of a new launch that has neither a run nor resources.
+    fn new(key: TaskKey, info: Bytes, executor: ExecutorSpec) -> Self {
+        Self {
+            key,
+            info,
+            executor,
+            container: None,
+            state: TaskState::Staging,
+            acknowledged: None,
+            recent: Vec::new(),
+            group: None,
+            resources: Resources::default(),
+            awaits_room: false,
+        }
+    }
+}
+
 impl ExecutorSpec {
     /// Placeholder for a task that never gets an executor.
     fn none(task: &mesarch_types::TaskId) -> Self {
@@ -355,6 +365,8 @@ impl ExecutorSpec {
             info: Bytes::new(),
             command: true,
             shutdown_grace: mesarch_types::Millis::ZERO,
+            resources: Resources::default(),
+            is_preemptible: false,
         }
     }
 }

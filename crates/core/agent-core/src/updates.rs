@@ -39,7 +39,9 @@ impl Agent {
         let task = update.task.clone();
         let uuid = update.uuid;
         let state = update.state;
-        if let Some(key) = self.wanted(run, &update) {
+        // The agent reports the end of a victim itself, when no process of it is left.
+        let is_end_of_victim = state.is_terminal() && self.preemption(run).is_some();
+        if !is_end_of_victim && let Some(key) = self.wanted(run, &update) {
             if let Some(body) = self.body_within_limit(&key, update) {
                 self.record(out, &key, Update { uuid, state, wall: out.now.wall, body });
             }

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use mesarch_agent_core::*;
 use mesarch_types::{
-    AgentId, ClusterId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, TaskId,
-    TaskKey, TaskState, UpdateUuid, WallMillis,
+    AgentId, ClusterId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason,
+    Resources, Role, TaskId, TaskKey, TaskState, UpdateUuid, WallMillis, parse_resources,
 };
 use proptest::prelude::*;
 
@@ -20,6 +20,8 @@ enum Step {
     Run { launch: u64, custom: bool },
     RunGroup { launch: u64, size: u8 },
     Kill { launch: u64 },
+    Preempt { launch: u64 },
+    PreemptExecutor { executor: u8 },
     Acknowledge { task: u8 },
     Subscribe { executor: u8 },
     Update { executor: u8, task: u8, number: u8, state: u8 },
@@ -36,6 +38,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         6 => (1..40u64, any::<bool>()).prop_map(|(launch, custom)| Step::Run { launch, custom }),
         3 => (1..40u64, any::<u8>()).prop_map(|(launch, size)| Step::RunGroup { launch, size }),
         2 => (1..40u64).prop_map(|launch| Step::Kill { launch }),
+        2 => (1..40u64).prop_map(|launch| Step::Preempt { launch }),
+        2 => (0..6u8).prop_map(|executor| Step::PreemptExecutor { executor }),
         5 => (0..5u8).prop_map(|task| Step::Acknowledge { task }),
         4 => (0..6u8).prop_map(|executor| Step::Subscribe { executor }),
         6 => (0..6u8, 0..5u8, 0..20u8, 0..4u8)
@@ -56,6 +60,17 @@ fn key(launch: u64) -> TaskKey {
     TaskKey { framework: FrameworkId::from("F"), task, launch: LaunchId { index: launch, position: 0 } }
 }
 
+/// Number of tasks that fit on the agent.
+const CPUS: usize = 3;
+
+fn cpus(count: usize) -> Resources {
+    parse_resources(&format!("cpus:{count}"), &Role::any()).unwrap()
+}
+
+fn config() -> Config {
+    Config { total: cpus(CPUS), ..Config::default() }
+}
+
 struct World {
     agent: Agent,
     now: Millis,
@@ -74,7 +89,7 @@ struct World {
 impl World {
     fn new() -> Self {
         let mut world = Self {
-            agent: Agent::new(Config::default()),
+            agent: Agent::new(config()),
             now: Millis(0),
             link: 0,
             stored: Vec::new(),
@@ -92,8 +107,31 @@ impl World {
     }
 
     fn input(&mut self, input: Input) {
+        let victims = self.running_victims();
         let outputs = self.agent.step(self.now(), input);
+        for output in &outputs {
+            if let Output::Persist(Record::Update(key, update)) = output
+                && update.state.is_terminal()
+                && victims.contains(key)
+            {
+                assert!(matches!(update.body, Body::Agent { reason: Some(Reason::ContainerPreempted), .. }));
+            }
+        }
         self.perform(outputs, usize::MAX);
+    }
+
+    /// Returns the tasks that a preempted executor has received and reported.
+    fn running_victims(&self) -> BTreeSet<TaskKey> {
+        let durable = self.agent.durable();
+        let mut victims = BTreeSet::new();
+        for (executor, facts) in durable.runs.iter().filter(|(_, facts)| facts.preemption.is_some()) {
+            for (key, task) in durable.tasks_of(&executor.run(&facts.container)) {
+                if self.launched.contains_key(key) && task.state != TaskState::Staging {
+                    victims.insert(key.clone());
+                }
+            }
+        }
+        victims
     }
 
     /// Stores all records at once and then performs the outputs. The agent crashes after `most` outputs.
@@ -202,6 +240,13 @@ impl World {
             Step::Kill { launch } => {
                 self.master(MasterMessage::KillTask { key: key(launch), policy: Bytes::new(), grace: None });
             }
+            Step::Preempt { launch } => {
+                self.master(MasterMessage::PreemptTask { key: key(launch), message: "preempted".into() });
+            }
+            Step::PreemptExecutor { executor } => {
+                let executor = self.executor(executor);
+                self.master(MasterMessage::PreemptExecutor { executor, message: "preempted".into() });
+            }
             Step::Acknowledge { task } => self.acknowledge(task),
             Step::Subscribe { executor } => self.subscribe(executor),
             Step::Update { executor, task, number, state } => self.update(executor, task, number, state),
@@ -277,7 +322,7 @@ impl World {
         if !keep.is_multiple_of(3) {
             self.perform(outputs, usize::from(keep) % 4);
         }
-        let (agent, outputs) = Agent::recover(Config::default(), self.now(), self.stored.clone());
+        let (agent, outputs) = Agent::recover(config(), self.now(), self.stored.clone());
         self.agent = agent;
         self.perform(outputs, usize::MAX);
         self.relink();
@@ -292,6 +337,12 @@ impl World {
             again.apply(record);
         }
         assert_eq!(stored, again);
+
+        let started =
+            stored.tasks.values().filter(|task| task.container.is_some() && !task.state.is_terminal());
+        let has_borrowers = started.clone().any(|task| task.executor.is_preemptible);
+        assert!(!has_borrowers || started.count() <= CPUS, "overcommitted beside borrowers");
+
         let mut live = BTreeSet::new();
         for (key, task) in &stored.tasks {
             assert!(task.updates.iter().rev().skip(1).all(|update| !update.state.is_terminal()));
@@ -314,7 +365,14 @@ fn run_task(launch: u64, custom: bool) -> RunTask {
     let key = key(launch);
     let id = if custom { ExecutorId::from("E") } else { ExecutorId::from(key.task.as_str()) };
     let info = if custom { Bytes::from_static(b"own") } else { Bytes::from(format!("command {launch}")) };
-    let executor = ExecutorSpec { id, info, command: !custom, shutdown_grace: Millis(5_000) };
+    let executor = ExecutorSpec {
+        id,
+        info,
+        command: !custom,
+        shutdown_grace: Millis(5_000),
+        resources: Resources::default(),
+        is_preemptible: custom || launch.is_multiple_of(2),
+    };
     let framework = FrameworkSpec {
         id: FrameworkId::from("F"),
         info: Bytes::from_static(b"framework"),
@@ -325,6 +383,7 @@ fn run_task(launch: u64, custom: bool) -> RunTask {
         info: Bytes::from(launch.to_string()),
         framework,
         executor,
+        resources: cpus(1),
         converted: Default::default(),
         refused: None,
         unavailable: None,
@@ -363,6 +422,8 @@ proptest! {
             for executor in 0..6 {
                 world.take(Step::Exit { executor });
             }
+            // A group that is larger than the agent is blocked until it is dropped.
+            world.take(Step::Wait { ms: 20_000 });
             for task in 0..5 {
                 world.take(Step::Acknowledge { task });
             }

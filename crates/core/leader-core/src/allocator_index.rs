@@ -14,8 +14,8 @@ use mesarch_state::{
     model::{Agent, Framework, Offer},
 };
 use mesarch_types::{
-    AgentCondition, AgentConditions, AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities,
-    Quota, RefuseFilter, Role,
+    AgentConditions, AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities, Quota,
+    RefuseFilter, Role,
 };
 
 use crate::config::Config;
@@ -92,7 +92,7 @@ impl AllocatorIndex {
 
     /// Returns true if an agent with a link cannot start tasks.
     pub(crate) fn is_unfit(&self, id: &AgentId) -> bool {
-        self.conditions.get(id).is_some_and(|conditions| conditions.contains(AgentCondition::WorkDiskFull))
+        self.conditions.get(id).is_some_and(|conditions| conditions.bars_all_work())
     }
 
     fn set_agent(&mut self, state: &State, agent: &Agent) {

@@ -70,6 +70,9 @@ pub const ZOOKEEPER_REFUSALS: &str = "mesarch_zookeeper_refusals_total";
 pub const TASK_OUTCOMES: &str = "mesarch_task_outcomes_total";
 /// Counter by `state` and `reason`: the part of [`TASK_OUTCOMES`] that neither finished nor was killed.
 pub const TASK_FAILURES: &str = "mesarch_task_failures_total";
+/// Counter: tasks that ended by preemption while this master led. They are not part of [`TASK_OUTCOMES`],
+/// where alerts would take them for lost.
+pub const TASK_PREEMPTIONS: &str = "mesarch_task_preemptions_total";
 /// Counter by `reason` (`unreachable` or `operator`): agents that were removed while this master led.
 pub const AGENT_REMOVALS: &str = "mesarch_master_agent_removals_total";
 
@@ -99,6 +102,7 @@ pub(crate) fn begin() {
     for reason in usual.map(Some).into_iter().chain([None]) {
         task_failures(TaskState::Failed, reason).increment(0);
     }
+    metrics::counter!(TASK_PREEMPTIONS).increment(0);
     metrics::counter!(BUSY).increment(0);
     metrics::counter!(TERMS_BEGUN).increment(0);
     for why in ["unreachable", "operator"] {
@@ -107,6 +111,11 @@ pub(crate) fn begin() {
 }
 
 pub(crate) fn task_outcome(state: TaskState, reason: Option<Reason>) {
+    if reason == Some(Reason::ContainerPreempted) {
+        metrics::counter!(TASK_PREEMPTIONS).increment(1);
+        return;
+    }
+
     metrics::counter!(TASK_OUTCOMES, "state" => state.name()).increment(1);
     if !matches!(state, TaskState::Finished | TaskState::Killed) {
         task_failures(state, reason).increment(1);

@@ -254,16 +254,26 @@ fn message_of_effect(state: &State, effect: Effect) -> Option<MasterMessage> {
             let tasks = tasks.map(run).collect::<Option<_>>()?;
             MasterMessage::RunTaskGroup(agent::RunTaskGroup { tasks, size: group.tasks.len() })
         }
-        Effect::KillTask { framework, task, launch, .. } => MasterMessage::KillTask {
-            key: TaskKey { framework, task, launch },
-            policy: Bytes::new(),
-            grace: None,
-        },
+        Effect::KillTask { framework, task, launch, .. } => {
+            let known = state.task(&framework, &task).filter(|known| known.launch == launch);
+            let preemption = known.and_then(|known| known.preemption.clone());
+            let key = TaskKey { framework, task, launch };
+            match preemption {
+                Some(message) => MasterMessage::PreemptTask { key, message },
+                None => MasterMessage::KillTask { key, policy: Bytes::new(), grace: None },
+            }
+        }
         Effect::SendAcknowledgement { framework, task, launch, uuid, .. } => {
             MasterMessage::Acknowledged { key: TaskKey { framework, task, launch }, uuid }
         }
-        Effect::ShutdownExecutor(ExecutorKey { framework, executor, .. }) => {
-            MasterMessage::ShutdownExecutor(agent::ExecutorKey { framework, executor })
+        Effect::ShutdownExecutor(key) => {
+            let preemption = state.executor(&key).and_then(|known| known.preemption.clone());
+            let ExecutorKey { framework, executor, .. } = key;
+            let executor = agent::ExecutorKey { framework, executor };
+            match preemption {
+                Some(message) => MasterMessage::PreemptExecutor { executor, message },
+                None => MasterMessage::ShutdownExecutor(executor),
+            }
         }
         Effect::ShutdownFramework { framework, .. } => MasterMessage::ShutdownFramework(framework),
         Effect::SendOffer { .. }
@@ -299,6 +309,8 @@ fn run_task(
         info: own.map(|executor| executor.info.clone()).unwrap_or_default(),
         command: own.is_none(),
         shutdown_grace: Millis::from_secs(5),
+        resources: own.map(|executor| executor.resources.without_allocation()).unwrap_or_default(),
+        is_preemptible: known.role.is_preemptible(),
     };
     let spec = agent::FrameworkSpec {
         id: framework.clone(),
@@ -312,5 +324,14 @@ fn run_task(
     let own = |resource: &Resource| resource.reservations.last().is_some();
     let converted = known.spec.resources.without_allocation().filter(own);
     let info = known.spec.info.clone();
-    Some(agent::RunTask { key, info, framework: spec, executor, converted, refused, unavailable: None })
+    Some(agent::RunTask {
+        key,
+        info,
+        framework: spec,
+        executor,
+        resources: known.spec.resources.clone(),
+        converted,
+        refused,
+        unavailable: None,
+    })
 }

@@ -58,7 +58,8 @@ impl World {
         }
         let now = self.agent_now();
         let disk = self.hosts[agent].disk.clone();
-        let (core, outputs) = Agent::recover(Config::default(), now, disk);
+        let config = Config { total: crate::convert::agent_spec(agent).total, ..Config::default() };
+        let (core, outputs) = Agent::recover(config, now, disk);
         let runs: Vec<Run> = core.runs().map(|view| view.run).collect();
         self.hosts[agent].core = Some(core);
         self.perform_agent(agent, outputs);

@@ -489,7 +489,13 @@ impl World {
     pub(crate) fn ponged(&mut self, conn: ConnId, number: u64) {
         if self.is_through(conn) {
             let link = self.link(conn);
-            self.mind(Input::Pong { link, number, conditions: Default::default() });
+            let core = self.master.conns.get(&conn).and_then(|end| self.hosts[end.agent].core.as_ref());
+            let mut conditions = mesarch_types::AgentConditions::default();
+            conditions.set(
+                mesarch_types::AgentCondition::VictimsStuck,
+                core.is_some_and(|core| core.has_stuck_victims()),
+            );
+            self.mind(Input::Pong { link, number, conditions });
         }
     }
 

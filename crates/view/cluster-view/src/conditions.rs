@@ -1,4 +1,4 @@
-//! The problems of agents whose Docker Engine does not work.
+//! The problems of agents whose Docker Engine does not work, or whose preempted tasks do not end.
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_types::{AgentCondition, AgentConditions, text::first_few};
@@ -15,11 +15,11 @@ impl View {
     }
 
     /// Returns one problem for all agents with the same condition.
-    pub(crate) fn engine_problems(&self) -> impl Iterator<Item = Problem> {
-        AgentCondition::ALL.into_iter().filter_map(|condition| self.engine_problem(condition))
+    pub(crate) fn condition_problems(&self) -> impl Iterator<Item = Problem> {
+        AgentCondition::ALL.into_iter().filter_map(|condition| self.condition_problem(condition))
     }
 
-    fn engine_problem(&self, condition: AgentCondition) -> Option<Problem> {
+    fn condition_problem(&self, condition: AgentCondition) -> Option<Problem> {
         // The report of an absent agent is out of date, and an operator may be at work on a drained one.
         let is_in_service = |row: &&AgentRow| {
             matches!(
@@ -43,6 +43,14 @@ fn describe(condition: AgentCondition, agents: &str) -> Option<Problem> {
     let (cause, consequence, remedy) = match condition {
         // The first two are no faults, and the third is the state `full`.
         AgentCondition::NoEngine | AgentCondition::RemapsUsers | AgentCondition::WorkDiskFull => return None,
+        AgentCondition::VictimsStuck => {
+            return Some(problem(
+                Code::VictimsStuck,
+                format!("Preempted tasks on {agents} do not end although they were killed"),
+                "No new task starts there until they have ended",
+                "Look there for a Docker Engine, a disk or a device that hangs. Reboot the machine if nothing else ends them",
+            ));
+        }
         AgentCondition::EngineStopped => (
             format!("The Docker Engine of {agents} is stopped"),
             NO_STARTS,

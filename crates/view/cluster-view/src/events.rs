@@ -3,7 +3,7 @@
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
 use mesarch_state::model::{AgentEventKind, AuditRecord, Connection, TermStart};
-use mesarch_types::{AgentCondition, AgentConditions, CommandStamp, WallMillis};
+use mesarch_types::{AgentCondition, AgentConditions, CommandStamp, Reason, WallMillis};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, QueryError, TaskRow, View,
@@ -233,7 +233,9 @@ impl View {
                 "" => format!("on {}", self.host_of(row)),
                 message => format!("on {}: {message}", self.host_of(row)),
             };
-            let event = event(Kind::Task, row.id(), object, report.at, task_state(report.state).into());
+            let is_preemption = report.reason == Some(Reason::ContainerPreempted);
+            let name: &str = if is_preemption { "preempted" } else { task_state(report.state).into() };
+            let event = event(Kind::Task, row.id(), object, report.at, name);
             Event { key: format!("{} {}", row.task.launch, event.key), detail, ..event }
         })
     }

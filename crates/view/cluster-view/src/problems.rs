@@ -124,7 +124,7 @@ impl View {
             AgentState::Full,
         ];
         let mut problems: Vec<_> = states.into_iter().filter_map(|state| self.of_agents_in(state)).collect();
-        problems.extend(self.engine_problems());
+        problems.extend(self.condition_problems());
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
         problems.extend(self.rising_failures());

@@ -205,12 +205,12 @@ impl TaskRow {
         if self.state.is_terminal() { self.times.map(|(_, last)| last) } else { None }
     }
 
-    /// Returns the time of the failure, if the task has ended since `since`, and neither by success nor on
-    /// request.
+    /// Returns the time of the failure, if the task has ended since `since`, and neither by success, on
+    /// request nor by preemption.
     pub fn failed_since(&self, since: u64) -> Option<WallMillis> {
         use TaskState::{Dropped, Error, Failed, Gone, Lost};
 
-        if !matches!(self.state, Failed | Error | Lost | Dropped | Gone) {
+        if !matches!(self.state, Failed | Error | Lost | Dropped | Gone) || self.task.is_victim() {
             return None;
         }
         self.ended().filter(|ended| ended.0 >= since)

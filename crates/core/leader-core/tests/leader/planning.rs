@@ -69,6 +69,20 @@ fn an_agent_that_refuses_launches_is_not_offered() {
 }
 
 #[test]
+fn an_agent_is_not_offered_until_its_stuck_victims_have_ended() {
+    let mut cluster = Cluster::new(Config::default());
+    let (_, link) = cluster.register(1);
+    cluster.input(Input::Pong { link, number: 0, conditions: AgentCondition::VictimsStuck.into() });
+    let (framework, _) = cluster.subscribe(subscription("eng", 600));
+    cluster.pass(SECOND);
+    assert_eq!(offers(&cluster, &framework), []);
+
+    cluster.input(Input::Pong { link, number: 0, conditions: Default::default() });
+    cluster.pass(SECOND);
+    assert_eq!(offers(&cluster, &framework).len(), 1);
+}
+
+#[test]
 fn expected_agents_are_offered_after_a_failover_but_not_after_a_restore() {
     for (incarnation, count) in [(1, 1), (2, 0)] {
         let mut cluster = Cluster::new(Config::default());

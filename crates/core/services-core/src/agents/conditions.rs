@@ -8,10 +8,12 @@ use crate::context::ServiceView;
 
 /// The conditions under which an instance of this template cannot start, in the order of the filters.
 pub(crate) fn obstacles(template: &Template) -> &'static [(AgentCondition, WaitReason)] {
-    const OF_ALL: &[(AgentCondition, WaitReason)] = &[(AgentCondition::WorkDiskFull, WaitReason::Full)];
+    const OF_ALL: &[(AgentCondition, WaitReason)] =
+        &[(AgentCondition::WorkDiskFull, WaitReason::Full), (AgentCondition::VictimsStuck, WaitReason::Full)];
     const OF_DOCKER: &[(AgentCondition, WaitReason)] = &[
         (AgentCondition::NoEngine, WaitReason::NoEngine),
         (AgentCondition::WorkDiskFull, WaitReason::Full),
+        (AgentCondition::VictimsStuck, WaitReason::Full),
         (AgentCondition::EngineStopped, WaitReason::EngineDown),
         (AgentCondition::EngineHangs, WaitReason::EngineDown),
         (AgentCondition::EngineDiskFull, WaitReason::EngineDiskFull),

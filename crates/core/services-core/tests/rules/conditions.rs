@@ -31,6 +31,7 @@ fn a_condition_keeps_away_only_the_instances_that_it_concerns() {
     let services = [service("plain", "v1", 1), on_host, container("bridged", "v1", 1)];
     for (condition, reason, waiting) in [
         (WorkDiskFull, WaitReason::Full, [true, true, true]),
+        (VictimsStuck, WaitReason::Full, [true, true, true]),
         (NoEngine, WaitReason::NoEngine, [false, true, true]),
         (EngineStopped, WaitReason::EngineDown, [false, true, true]),
         (EngineHangs, WaitReason::EngineDown, [false, true, true]),

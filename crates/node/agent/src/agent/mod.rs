@@ -208,6 +208,7 @@ impl Agent {
         let startup_info =
             Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = settings::launch_validator(&self.options, &self.program.shown, secrets);
+        let conditions = rules.conditions.clone();
         protect_from_oom_killer();
         let rules_unavailable = packet_rules::unavailable(self.options.no_packet_rules);
         let groups = (!self.options.no_limits).then(|| groups(&work_dir)).flatten();
@@ -221,7 +222,7 @@ impl Agent {
         let probes = EngineProbes::new(
             self.settings.docker_socket.clone(),
             work_dir.clone(),
-            rules.conditions.clone(),
+            conditions.clone(),
             packet_rules.clone(),
             NameOverlap { range: self.options.name_network, fault: name_overlap.clone() },
         );
@@ -344,8 +345,11 @@ impl Agent {
         let enforce = self.options.enforce_container_disk_quota;
         tasks.spawn("disk use of sandboxes", disk_use.clone().measure(interval, enforce, sender.clone()));
         let history = History::of(&self.records);
-        let (core, outputs) =
-            core::Agent::recover(settings::agent_core(&self.options), clock.now(), self.records);
+        let (core, outputs) = core::Agent::recover(
+            settings::agent_core(&self.options, &self.identity),
+            clock.now(),
+            self.records,
+        );
         startup_info.set_id(core.id().cloned());
         let renderer = StatusBuilder { agent: core.id().cloned(), ip: self.identity.address.ip() };
         let gpus = Gpus::load(&self.options.work_dir, &self.identity.info.resources);
@@ -379,6 +383,7 @@ impl Agent {
             limits_due: Default::default(),
             live_tasks,
             gpus,
+            conditions,
             launch_failures: 0,
             progress,
         };

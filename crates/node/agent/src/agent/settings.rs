@@ -11,7 +11,7 @@ use mesarch_containers::{
     Settings,
     downloads::{self, DownloadSettings},
 };
-use mesarch_mesos_api::ports::AgentAddresses;
+use mesarch_mesos_api::{convert::resources_from_v1, ports::AgentAddresses};
 use mesarch_security::SecurityMode;
 use mesarch_types::Millis;
 
@@ -26,8 +26,9 @@ use crate::{
     options::Options,
 };
 
-pub(super) fn agent_core(options: &Options) -> Config {
+pub(super) fn agent_core(options: &Options, identity: &AgentIdentity) -> Config {
     Config {
+        total: resources_from_v1(&identity.info.resources).unwrap_or_default(),
         registration_timeout: Millis(options.executor_registration_timeout_ms),
         repeat_first: Millis(options.update_repeat_ms),
         ..Config::default()

@@ -15,6 +15,7 @@ use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, Shu
 use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{FromAgent, from_agent};
+use mesarch_types::AgentCondition;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
@@ -27,6 +28,7 @@ use crate::{
     link::link_codec::{self, LinkEncoder},
     metrics,
     model::{
+        conditions::SharedConditions,
         executor_call_counts::Calls,
         history::History,
         loop_progress::LoopProgress,
@@ -96,6 +98,7 @@ pub(crate) struct AgentLoop {
     /// The forwarder connects only to these tasks.
     pub(crate) live_tasks: watch::Sender<LiveTasks>,
     pub(crate) gpus: Gpus,
+    pub(crate) conditions: SharedConditions,
     pub(crate) progress: LoopProgress,
 }
 
@@ -339,6 +342,9 @@ impl AgentLoop {
             }
         }
 
+        let cause =
+            self.core.has_stuck_victims().then_some("preempted tasks do not end although they were killed");
+        self.conditions.set(AgentCondition::VictimsStuck, cause);
         self.measure();
         Ok(())
     }

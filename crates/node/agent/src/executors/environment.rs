@@ -112,6 +112,8 @@ mod tests {
             info: Default::default(),
             command: false,
             shutdown_grace: Millis(5_000),
+            resources: Default::default(),
+            is_preemptible: false,
         };
         let start = StartExecutor { run, executor, framework_info: Default::default(), checkpoint };
         let variable = |(name, value): &(&str, &str)| environment::Variable {

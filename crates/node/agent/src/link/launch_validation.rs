@@ -20,7 +20,7 @@ use mesarch_proto::{
     link,
     mesos::v1::{self, CommandInfo, ExecutorInfo, FrameworkInfo, TaskInfo, executor_info, value},
 };
-use mesarch_types::{AgentCondition, FrameworkId, Millis, ReservationKind, Resource, Resources};
+use mesarch_types::{AgentCondition, FrameworkId, Millis, ReservationKind, Resource, Resources, Role};
 use prost::Message;
 use rustix::fs::statvfs;
 use tokio::time::timeout;
@@ -70,9 +70,11 @@ impl LaunchValidator {
         }
         let framework = newest.clone().filter(|newest| newest.id == key.framework);
 
+        let is_preemptible = Role::parse(&launch.role).is_ok_and(|role| role.is_preemptible());
+        let resources = read_resources(&task.resources)?;
         let executor = match &task.executor {
-            Some(info) => self.executor_spec(info),
-            None => self.command_executor(&task, &key.framework),
+            Some(info) => self.executor_spec(info, is_preemptible)?,
+            None => self.command_executor(&task, &key.framework, is_preemptible),
         };
         let login = launch.registry_login.as_ref();
         let (info, refused) = match self.secrets.attach(&launch.info, &task, &launch.secrets, login) {
@@ -81,7 +83,8 @@ impl LaunchValidator {
         };
 
         Ok(RunTask {
-            converted: converted(&task)?,
+            converted: converted(&resources, &executor.resources),
+            resources,
             framework: framework.ok_or(InvalidField("framework_info"))?,
             refused: refused.map(Arc::from),
             unavailable: unavailable.cloned(),
@@ -125,7 +128,12 @@ impl LaunchValidator {
     }
 
     /// Describes the built-in executor for a task with a command, in the same form as Mesos.
-    fn command_executor(&self, task: &TaskInfo, framework: &FrameworkId) -> ExecutorSpec {
+    fn command_executor(
+        &self,
+        task: &TaskInfo,
+        framework: &FrameworkId,
+        is_preemptible: bool,
+    ) -> ExecutorSpec {
         let task_command = task.command.clone().unwrap_or_default();
         let default_grace = if properties(task.container.as_ref()).uses_shutdown_grace {
             self.shutdown_grace.0
@@ -161,17 +169,21 @@ impl LaunchValidator {
             info: info.encode_to_vec().into(),
             command: true,
             shutdown_grace: Millis(grace.saturating_add(COMMAND_EXECUTOR_EXTRA_MS)),
+            resources: Resources::default(),
+            is_preemptible,
         }
     }
 
-    fn executor_spec(&self, info: &ExecutorInfo) -> ExecutorSpec {
+    fn executor_spec(&self, info: &ExecutorInfo, is_preemptible: bool) -> Result<ExecutorSpec, InvalidField> {
         let grace = info.shutdown_grace_period.as_ref().and_then(millis);
-        ExecutorSpec {
+        Ok(ExecutorSpec {
             id: info.executor_id.value.as_str().into(),
             info: info.encode_to_vec().into(),
             command: false,
             shutdown_grace: grace.unwrap_or(self.shutdown_grace),
-        }
+            resources: read_resources(&info.resources)?,
+            is_preemptible,
+        })
     }
 }
 
@@ -206,17 +218,18 @@ fn command_executor_resources(task: &TaskInfo) -> Vec<v1::Resource> {
     [("cpus", COMMAND_EXECUTOR_CPUS), ("mem", COMMAND_EXECUTOR_MEM_MB)].map(scalar).to_vec()
 }
 
+fn read_resources(list: &[v1::Resource]) -> Result<Resources, InvalidField> {
+    resources_from_v1(list).map_err(|_| InvalidField("resources"))
+}
+
 /// The resources of a task and its executor that exist only because of an operation: dynamic reservations and
 /// volumes.
-fn converted(task: &TaskInfo) -> Result<Resources, InvalidField> {
-    let executor_resources =
-        task.executor.as_ref().map(|executor| executor.resources.as_slice()).unwrap_or_default();
-    let read = |list| resources_from_v1(list).map_err(|_| InvalidField("resources"));
-    let all = read(&task.resources)?.saturating_add(&read(executor_resources)?).without_allocation();
+fn converted(of_task: &Resources, of_executor: &Resources) -> Resources {
+    let all = of_task.saturating_add(of_executor).without_allocation();
     let dynamic = |resource: &Resource| {
         resource.reservations.last().is_some_and(|innermost| innermost.kind == ReservationKind::Dynamic)
     };
-    Ok(all.filter(|resource| resource.is_persistent() || dynamic(resource)))
+    all.filter(|resource| resource.is_persistent() || dynamic(resource))
 }
 
 /// Reason why this agent cannot run a task, if any. A task must not start without a feature that its

@@ -49,6 +49,9 @@ pub(crate) fn master_message(
         Kind::RunTaskGroup(group) => {
             MasterMessage::RunTaskGroup(validator.prepare_group(group, newest, unavailable)?)
         }
+        Kind::KillTask(link::KillTask { key, preemption: Some(message), .. }) => {
+            MasterMessage::PreemptTask { key: decode_key(key)?, message: message.into() }
+        }
         Kind::KillTask(kill) => {
             let grace = kill_grace(KillPolicy::decode(kill.policy.clone()).ok().as_ref());
             MasterMessage::KillTask { key: decode_key(kill.key)?, policy: kill.policy, grace }
@@ -57,7 +60,11 @@ pub(crate) fn master_message(
             MasterMessage::Acknowledged { key: decode_key(ack.key)?, uuid: decode_uuid(&ack.uuid)? }
         }
         Kind::ShutdownExecutor(shutdown) => {
-            MasterMessage::ShutdownExecutor(executor(shutdown.framework, shutdown.executor))
+            let executor = executor(shutdown.framework, shutdown.executor);
+            match shutdown.preemption {
+                Some(message) => MasterMessage::PreemptExecutor { executor, message: message.into() },
+                None => MasterMessage::ShutdownExecutor(executor),
+            }
         }
         Kind::ShutdownFramework(shutdown) => MasterMessage::ShutdownFramework(shutdown.framework.into()),
         Kind::Message(message) => MasterMessage::Message {

@@ -158,6 +158,7 @@ impl History {
             | Record::Fence(_)
             | Record::Resources(_)
             | Record::FrameworkEnding(_)
+            | Record::Preempted(..)
             | Record::Finished(..)
             | Record::Watermark(_) => {}
         }

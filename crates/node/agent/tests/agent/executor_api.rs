@@ -174,7 +174,7 @@ async fn a_custom_executor_runs_from_subscribe_to_shutdown() {
 
     master.kill("t", 1, Default::default()).await;
     assert_eq!(events.expect("KILL").await["kill"]["task_id"], json!({ "value": "t" }));
-    let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into() };
+    let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into(), preemption: None };
     master.send(to_agent::Kind::ShutdownExecutor(shutdown)).await;
     events.expect("SHUTDOWN").await;
     drop(events);
@@ -271,7 +271,7 @@ async fn a_custom_executor_has_its_own_session_and_environment() {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
     let fields: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
     assert_eq!((fields[2], fields[3]), (pid.as_str(), pid.as_str()), "leads its group and its session");
-    let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into() };
+    let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into(), preemption: None };
     master.send(to_agent::Kind::ShutdownExecutor(shutdown)).await;
     let failed = master.update().await;
     assert_eq!(status(&failed).state(), TaskFailed);

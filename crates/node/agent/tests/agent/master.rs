@@ -226,13 +226,14 @@ impl Master {
     }
 
     pub(crate) async fn kill(&self, task: &str, launch: u64, policy: Bytes) {
-        let kill = KillTask { key: Some(key(task, launch)), policy, draining: false };
+        let kill = KillTask { key: Some(key(task, launch)), policy, preemption: None, draining: false };
         self.send(to_agent::Kind::KillTask(kill)).await;
     }
 
     /// Kills a task with the mark that its agent is drained.
     pub(crate) async fn drain(&self, task: &str, launch: u64) {
-        let kill = KillTask { key: Some(key(task, launch)), policy: Bytes::new(), draining: true };
+        let kill =
+            KillTask { key: Some(key(task, launch)), policy: Bytes::new(), preemption: None, draining: true };
         self.send(to_agent::Kind::KillTask(kill)).await;
     }
 

@@ -213,7 +213,7 @@ async fn an_old_driver_runs_from_registration_to_shutdown() {
     master.kill("t", 1, Default::default()).await;
     assert_eq!(driver.receive::<KillTaskMessage>().await.task_id.value, "t");
     driver.report(&mut master, TaskKilled).await;
-    let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into() };
+    let shutdown = ShutdownExecutor { framework: FRAMEWORK.into(), executor: "E".into(), preemption: None };
     master.send(to_agent::Kind::ShutdownExecutor(shutdown)).await;
     driver.receive::<ShutdownExecutorMessage>().await;
 }

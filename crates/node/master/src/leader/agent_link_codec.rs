@@ -122,6 +122,9 @@ fn message_of_effect(state: &State, effect: &Effect) -> Option<link::to_agent::K
         Effect::KillTask { framework, task, launch, .. } => Kind::KillTask(link::KillTask {
             key: Some(key(framework, task, *launch)),
             policy: kill_policy(state, framework, task, *launch),
+            preemption: task_with_launch(state, framework, task, *launch)
+                .and_then(|task| task.preemption.as_deref())
+                .map(str::to_owned),
             draining: is_drained(state, framework, task, *launch),
         }),
         Effect::SendAcknowledgement { framework, task, launch, uuid, .. } => {
@@ -130,10 +133,14 @@ fn message_of_effect(state: &State, effect: &Effect) -> Option<link::to_agent::K
                 uuid: encode_uuid(*uuid),
             })
         }
-        Effect::ShutdownExecutor(ExecutorKey { framework, executor, .. }) => {
+        Effect::ShutdownExecutor(key @ ExecutorKey { framework, executor, .. }) => {
             Kind::ShutdownExecutor(link::ShutdownExecutor {
                 framework: framework.to_string(),
                 executor: executor.to_string(),
+                preemption: state
+                    .executor(key)
+                    .and_then(|known| known.preemption.as_deref())
+                    .map(str::to_owned),
             })
         }
         Effect::ShutdownFramework { framework, .. } => {

@@ -49,11 +49,11 @@ impl PageContext {
         }
     }
 
-    /// Shows the problems of an agent's Docker Engine and forwarder.
+    /// Shows the problems of an agent's Docker Engine, forwarder and preempted tasks.
     pub(super) fn agent_problems(&self, agent: &str) -> Markup {
         let mut problems = self.view.problems(&self.masters);
         problems.retain(|problem| {
-            matches!(problem.code(), Code::EngineFault | Code::ForwarderFault)
+            matches!(problem.code(), Code::EngineFault | Code::ForwarderFault | Code::VictimsStuck)
                 && problem.ids.iter().any(|id| id == agent)
         });
         html! { @for problem in &problems { (problem_note(problem)) } }

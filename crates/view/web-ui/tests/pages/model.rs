@@ -118,6 +118,7 @@ fn each_fault_of_an_engine_is_named_but_an_agent_may_have_none() {
         (AgentCondition::EngineHangs, "does not answer"),
         (AgentCondition::EngineDiskFull, "is full"),
         (AgentCondition::PacketRulesMissing, "cannot be installed"),
+        (AgentCondition::VictimsStuck, "they were killed"),
     ] {
         let found = problems(&cluster, condition);
         let [problem] = &found[..] else { panic!("{found:?}") };

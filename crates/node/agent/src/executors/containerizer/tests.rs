@@ -75,7 +75,14 @@ fn run() -> Run {
 fn executor(container: Option<ContainerInfo>) -> ExecutorSpec {
     let info = ExecutorInfo { container, ..Default::default() };
     let info = info.encode_to_vec().into();
-    ExecutorSpec { id: "t".into(), info, command: true, shutdown_grace: Millis(1000) }
+    ExecutorSpec {
+        id: "t".into(),
+        info,
+        command: true,
+        shutdown_grace: Millis(1000),
+        resources: Default::default(),
+        is_preemptible: false,
+    }
 }
 
 async fn exited(requests: &mut mpsc::Receiver<Request>) {

@@ -8,7 +8,14 @@ fn framework() -> Record {
 }
 
 fn spec(id: &str) -> ExecutorSpec {
-    ExecutorSpec { id: id.into(), info: Bytes::new(), command: true, shutdown_grace: Millis::ZERO }
+    ExecutorSpec {
+        id: id.into(),
+        info: Bytes::new(),
+        command: true,
+        shutdown_grace: Millis::ZERO,
+        resources: Default::default(),
+        is_preemptible: false,
+    }
 }
 
 fn run(number: u64) -> Run {
@@ -31,6 +38,8 @@ fn task(number: u64, info: &'static [u8]) -> Record {
         acknowledged: None,
         recent: Vec::new(),
         group: None,
+        resources: Default::default(),
+        awaits_room: false,
     })
 }
 

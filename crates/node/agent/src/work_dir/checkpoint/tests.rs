@@ -44,6 +44,8 @@ fn all() -> Vec<Record> {
         info: Bytes::from_static(b"executor"),
         command: true,
         shutdown_grace: Millis(5_000),
+        resources: Default::default(),
+        is_preemptible: false,
     };
     let framework =
         FrameworkSpec { id: "F".into(), info: Bytes::from_static(b"framework"), checkpoint: true };
@@ -56,6 +58,8 @@ fn all() -> Vec<Record> {
         acknowledged: Some(UpdateUuid([4; 16])),
         recent: vec![UpdateUuid([3; 16]), UpdateUuid([4; 16])],
         group: Some(LaunchId { index: 6, position: 1 }),
+        resources: Default::default(),
+        awaits_room: false,
     };
     vec![
         Record::Identity("S1".into()),
@@ -68,6 +72,10 @@ fn all() -> Vec<Record> {
         update(Body::Executor(Bytes::from_static(b"status"))),
         update(Body::Agent { reason: Some(Reason::ExecutorTerminated), message: "it ended".into() }),
         Record::Acknowledged(key(), UpdateUuid([5; 16])),
+        Record::Preempted(
+            run.clone(),
+            mesarch_agent_core::Preemption { message: "why".into(), since: WallMillis(7) },
+        ),
         Record::ExecutorEnded(run),
         Record::FrameworkEnding("F".into()),
         Record::FrameworkEnded("F".into()),
