@@ -57,6 +57,7 @@ pub(crate) struct Agent {
     pub(crate) id: AgentId,
     pub(crate) version: u64,
     pub(crate) hot: HotFields,
+    pub(crate) has_borrowers: bool,
     /// `None` if the agent is not known yet, but some of its resources are held.
     pub(crate) view: Option<Box<AgentView>>,
     /// Total resources of the agent.
@@ -104,6 +105,8 @@ pub(crate) struct Agents {
     /// Agents with resources that were withheld because of quota. They are visited again when quota may allow
     /// more.
     pub(crate) withheld_for_quota: BitSet,
+    /// Agents on which preemptible work runs.
+    pub(crate) with_borrowers: BitSet,
     /// Number of allocation intervals that have ended, including those that ended before their tick.
     pub(crate) interval: u64,
 }
@@ -115,6 +118,7 @@ impl Agent {
             view: None,
             version: 0,
             hot: HotFields::default(),
+            has_borrowers: false,
             total: FreeResources::default(),
             holders: SmallVec::new(),
             free: None,
@@ -282,6 +286,7 @@ impl Agents {
     fn forget(&mut self, agent_ix: AgentIx) -> Option<Agent> {
         let agent = self.slots.remove(agent_ix)?;
         self.by_id.remove(&agent.id);
+        self.with_borrowers.clear(agent_ix.0);
         for set in [&mut self.dirty, &mut self.waiting, &mut self.may_have_free, &mut self.withheld_for_quota]
         {
             set.clear(agent_ix.0);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mesarch_types::{FrameworkCapability, FrameworkId, FrameworkView, Role};
+use mesarch_types::{FrameworkCapability, FrameworkId, FrameworkView, Millis, Role};
 
 use crate::{
     allocator::Allocator,
@@ -69,6 +69,8 @@ pub(crate) struct Clients {
     pub(crate) quiet: BitSet,
     /// Clients whose framework has let an offer expire since its last answer.
     pub(crate) hoarding: BitSet,
+    /// Clients that get no agent with borrowers yet, with the end of that time; `None` before the next plan.
+    pub(crate) sparing: BTreeMap<ClientIx, Option<Millis>>,
     /// Clients that changed in a way that requires visiting all agents again.
     pub(crate) renewed: BitSet,
     /// The latest renewed clients. Each agent takes them into account when it is next visited.
@@ -291,6 +293,7 @@ impl Allocator {
         entry.unserved_since = NOT_SEEN;
         self.tree.set_wanting(entry.leaf, wanting);
         self.clients.wanting.put(client.0, wanting);
+        self.update_sparing(client);
         if wanting {
             self.clients.renewed.set(client.0);
         } else {

@@ -26,6 +26,7 @@ pub(crate) enum Refusal {
     OtherRegion,
     AgentTooOld,
     Constraint,
+    SparesBorrowers,
     NothingForRole,
     TooSmall,
     OverLimit,
@@ -187,6 +188,9 @@ impl EligibilityContext<'_> {
         let view = self.clients.view_of(client).ok_or(Refusal::FrameworkUnknown)?;
         let role = &self.clients.get(client).role;
         self.check_agent(view, role)?;
+        if self.agent.has_borrowers && self.clients.sparing.contains_key(&client) {
+            return Err(Refusal::SparesBorrowers);
+        }
         Ok((view, role))
     }
 

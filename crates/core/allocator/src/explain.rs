@@ -82,6 +82,8 @@ pub enum Reason {
     /// The framework's offer constraints contain a pattern that this version cannot compile, and no other
     /// group of constraints matches the agent.
     UnusablePattern { pattern: String },
+    /// Preemptible work runs on the agent, and the framework has wanted offers for less than a second.
+    SparesBorrowers,
     /// The free resources are reserved for other roles, or the framework cannot handle them.
     NothingForRole,
     /// The free resources are less than the minimum offer.
@@ -152,6 +154,9 @@ impl fmt::Display for Reason {
                 f,
                 "the framework's offer constraints exclude the agent: this version cannot compile the pattern {pattern:?}"
             ),
+            Self::SparesBorrowers => {
+                f.write_str("the agent runs preemptible tasks, so it is offered one second after the others")
+            }
             Self::NothingForRole => f.write_str(
                 "the free resources are reserved for other roles or need a capability that the framework lacks",
             ),
@@ -514,6 +519,7 @@ fn reason_of(refusal: Refusal, next_tick: Millis) -> Reason {
         Refusal::OtherRegion => Reason::OtherRegion,
         Refusal::AgentTooOld => Reason::AgentTooOld,
         Refusal::Constraint => Reason::Constraint,
+        Refusal::SparesBorrowers => Reason::SparesBorrowers,
         Refusal::NothingForRole => Reason::NothingForRole,
         Refusal::TooSmall => Reason::TooSmall,
         Refusal::OverLimit => Reason::OverLimit,

@@ -81,6 +81,7 @@ mod agent;
 mod allocation_cycle;
 mod allocator;
 mod bit_set;
+mod borrowers;
 mod client;
 mod config;
 mod drf;

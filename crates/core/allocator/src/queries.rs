@@ -1,7 +1,5 @@
 //! Queries on the allocator's accounting.
 
-use std::collections::BTreeSet;
-
 use mesarch_types::{AgentId, FrameworkId, Millis, Quantities, Resources, Role};
 
 use crate::{
@@ -65,16 +63,8 @@ impl Allocator {
         self.kinds.usage(&held).dominant_share()
     }
 
-    /// Returns the number of frameworks that come last, because they have answered no offer since one
-    /// expired.
-    pub fn hoarding_frameworks(&self) -> usize {
-        let hoarding =
-            self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)).framework);
-        hoarding.collect::<BTreeSet<_>>().len()
-    }
-
-    /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks), once for each of their
-    /// roles.
+    /// Returns the frameworks that come last, because they have answered no offer since one expired. Each
+    /// occurs once for each of its roles.
     pub fn hoarding_ids(&self) -> impl Iterator<Item = &FrameworkId> {
         let clients = self.clients.hoarding.ones().map(|client| self.clients.get(ClientIx(client)));
         clients.map(|client| &self.clients.frameworks[client.framework].id)

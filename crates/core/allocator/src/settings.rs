@@ -26,7 +26,26 @@ impl Allocator {
             0 => self.priorities.remove(framework),
             other => self.priorities.insert(framework.clone(), other),
         };
+        self.update_framework_preference(framework);
+    }
 
+    /// Takes over all settings of another allocator, except for its quotas.
+    pub fn copy_settings(&mut self, other: &Self) {
+        let old = std::mem::replace(&mut self.preferences, other.preferences.clone());
+        for role in old.keys().chain(other.preferences.keys()) {
+            self.tree.set_role_preference(role, other.preferences.get(role).copied().unwrap_or_default());
+        }
+
+        let old = std::mem::replace(&mut self.priorities, other.priorities.clone());
+        for framework in old.keys().chain(other.priorities.keys()) {
+            self.update_framework_preference(framework);
+        }
+
+        self.set_policies(other.config.policies.clone());
+        self.set_whitelist(other.whitelist.clone());
+    }
+
+    fn update_framework_preference(&mut self, framework: &FrameworkId) {
         let preference = self.framework_preference(framework);
         if let Some(framework_ix) = self.clients.framework(framework) {
             for client in self.clients.of(framework_ix) {

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_allocator::{Allocator, IssuedOffer, RecoveryCause, Registry, Stats};
+use mesarch_allocator::{Allocator, IssuedOffer, Reason, RecoveryCause, Registry, Stats, Why};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Holding, Released, ReplicatedFilter, State,
@@ -18,11 +18,17 @@ use mesarch_types::{
     RefuseFilter, Role,
 };
 
-use crate::config::Config;
+use crate::{
+    borrowers::{Borrowers, adds_borrower, has_borrowers, regular_part},
+    config::Config,
+};
 
 /// The allocator, with a record of the operator settings that were applied to it.
 pub(crate) struct AllocatorIndex {
+    /// The allocator of regular roles.
     pub(crate) allocator: Allocator,
+    /// `None` while no preemptible role is in use.
+    borrowers: Option<Borrowers>,
     /// Version of the operator settings.
     pub(crate) settings_version: Epoch,
     registry: Registry,
@@ -50,6 +56,7 @@ impl AllocatorIndex {
         let registry = config.policies.clone();
         let mut index = Self {
             allocator,
+            borrowers: None,
             settings_version: Epoch::default(),
             registry,
             applied: AppliedSettings::default(),
@@ -58,7 +65,7 @@ impl AllocatorIndex {
         index.set_allocation_settings(state);
 
         for framework in state.frameworks() {
-            index.allocator.set_framework(framework.view());
+            index.allocator.set_framework(regular_part(framework.view()));
             index.set_demand(framework, state.now());
             for (role, wait) in &framework.waits {
                 index.allocator.restore_wait(&framework.id, role, wait);
@@ -66,6 +73,11 @@ impl AllocatorIndex {
         }
         for agent in state.agents() {
             index.set_agent(state, agent);
+        }
+        if has_borrowers(state) {
+            index.borrowers = Some(Borrowers::new(&mut index.allocator, state, Millis::ZERO));
+        }
+        for agent in state.agents() {
             index.track_allocations(agent);
         }
 
@@ -83,10 +95,54 @@ impl AllocatorIndex {
         self.allocator.set_demand(&framework.id, declared, now);
     }
 
+    /// The regular allocator, and then the borrowers' one.
+    pub(crate) fn allocators(&self) -> impl Iterator<Item = &Allocator> {
+        std::iter::once(&self.allocator).chain(self.borrowers.as_ref().map(|borrowers| &borrowers.allocator))
+    }
+
+    /// Like [`Self::allocators`], for modification.
+    pub(crate) fn allocators_mut(&mut self) -> impl Iterator<Item = &mut Allocator> {
+        let of_borrowers = self.borrowers.as_mut().map(|borrowers| &mut borrowers.allocator);
+        std::iter::once(&mut self.allocator).chain(of_borrowers)
+    }
+
+    fn allocator_of(&mut self, role: &Role) -> &mut Allocator {
+        match &mut self.borrowers {
+            Some(borrowers) if role.is_preemptible() => &mut borrowers.allocator,
+            _ => &mut self.allocator,
+        }
+    }
+
+    /// Makes the next plans visit an agent.
+    pub(crate) fn mark_dirty(&mut self, agent: &AgentId) {
+        for allocator in self.allocators_mut() {
+            allocator.mark_dirty(agent);
+        }
+    }
+
+    /// Explains missing offers for the regular and the preemptible roles of a framework.
+    pub(crate) fn explain(
+        &mut self,
+        framework: &FrameworkId,
+        agent: Option<&AgentId>,
+        now: Millis,
+    ) -> Vec<Why> {
+        let mut reasons = self.allocator.explain(framework, agent, now);
+        let Some(borrowers) = &mut self.borrowers else { return reasons };
+
+        let mut more = borrowers.allocator.explain(framework, agent, now);
+        if reasons.iter().any(|why| why.reason == Reason::NoRole) {
+            return more;
+        }
+        more.retain(|why| why.reason != Reason::NoRole && (why.role.is_some() || !reasons.contains(why)));
+        reasons.extend(more);
+        reasons
+    }
+
     fn track_allocations(&mut self, agent: &Agent) {
-        let holdings = agent.ledger.used().iter().chain(agent.ledger.offered());
+        let holdings = agent.ledger.holdings().chain(agent.borrowed.holdings());
         for ((framework, role), resources) in holdings {
-            self.allocator.track_allocation(framework, role, &agent.id, resources);
+            self.allocator_of(role).track_allocation(framework, role, &agent.id, resources);
         }
     }
 
@@ -101,6 +157,9 @@ impl AllocatorIndex {
         // may be in use now.
         let active = view.active && !state.is_unattached_since_restore(agent) && !self.is_unfit(&agent.id);
         self.allocator.set_agent(AgentView { active, ..view });
+        if let Some(borrowers) = &mut self.borrowers {
+            borrowers.follow_agent(&mut self.allocator, agent);
+        }
     }
 
     /// Records the conditions of an agent. Each link reports them again.
@@ -119,7 +178,7 @@ impl AllocatorIndex {
     /// Starts the timeout of an offer.
     pub(crate) fn offer_issued(&mut self, offer: &Offer, now: Millis) {
         let Offer { id, framework, role, agent, resources, .. } = offer;
-        self.allocator.offer_issued(IssuedOffer { id, framework, role, agent, resources }, now);
+        self.allocator_of(role).offer_issued(IssuedOffer { id, framework, role, agent, resources }, now);
     }
 
     /// Applies one change to the index.
@@ -127,6 +186,22 @@ impl AllocatorIndex {
     /// `state` may be newer than the change. If the changed object no longer exists, the change is skipped,
     /// because the change that removes the object follows.
     pub(crate) fn apply_change(&mut self, change: &Change, state: &State, now: Millis) {
+        if self.borrowers.is_none() && adds_borrower(change, state) {
+            self.borrowers = Some(Borrowers::new(&mut self.allocator, state, now));
+        }
+
+        self.record_change(change, state, now);
+
+        if let Some(borrowers) = &mut self.borrowers {
+            borrowers.follow(&mut self.allocator, change, state);
+            if borrowers.check_unused(now) {
+                self.borrowers = None;
+            }
+        }
+    }
+
+    /// Passes a change to the allocator of its role, or else to the regular one.
+    fn record_change(&mut self, change: &Change, state: &State, now: Millis) {
         match change {
             Change::Agent(id) => {
                 if let Some(agent) = state.agent(id) {
@@ -139,7 +214,7 @@ impl AllocatorIndex {
             }
             Change::Framework(id) => {
                 if let Some(framework) = state.framework(id) {
-                    self.allocator.set_framework(framework.view());
+                    self.allocator.set_framework(regular_part(framework.view()));
                     self.set_demand(framework, now);
                 }
             }
@@ -157,10 +232,16 @@ impl AllocatorIndex {
                 }
             }
             Change::Taken(Holding { framework, role, agent, resources }) => {
-                self.allocator.track_allocation(framework, role, agent, resources);
+                self.allocator_of(role).track_allocation(framework, role, agent, resources);
                 // Injected fault: offered resources still count as free.
                 if on(Fault::OverOffer) {
-                    self.allocator.recover_resources(framework, role, agent, resources, RecoveryCause::Freed);
+                    self.allocator_of(role).recover_resources(
+                        framework,
+                        role,
+                        agent,
+                        resources,
+                        RecoveryCause::Freed,
+                    );
                 }
             }
             Change::Released { holding, how } => self.release(holding, *how, now),
@@ -176,7 +257,7 @@ impl AllocatorIndex {
             Change::AllocationSettings => self.set_allocation_settings(state),
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {
-                    self.allocator.launched(framework, &task.role, &task.agent, now);
+                    self.allocator_of(&task.role).launched(framework, &task.role, &task.agent, now);
                     self.allocator.note_task_size(framework, &task.role, &task.spec.resources);
                 }
             }
@@ -264,7 +345,7 @@ impl AllocatorIndex {
     }
 
     fn add_offer_filter(&mut self, filter: &ReplicatedFilter) {
-        self.allocator.add_offer_filter(
+        self.allocator_of(&filter.role).add_offer_filter(
             &filter.framework,
             &filter.role,
             &filter.agent,
@@ -278,13 +359,13 @@ impl AllocatorIndex {
             Released::Refused { .. } => RecoveryCause::Declined { now },
             Released::Freed => RecoveryCause::Freed,
         };
-        self.allocator.recover_resources(framework, role, agent, resources, why);
+        self.allocator_of(role).recover_resources(framework, role, agent, resources, why);
 
         if let Released::Refused { until } = how
             && until > now
         {
             let filter = RefuseFilter { refused: resources.clone(), until };
-            self.allocator.add_offer_filter(framework, role, agent, filter);
+            self.allocator_of(role).add_offer_filter(framework, role, agent, filter);
         }
     }
 }
@@ -321,9 +402,23 @@ impl AllocatorIndex {
     ///
     /// The cost is that of a complete rebuild.
     pub(crate) fn check(&self, config: &Config, state: &State) -> Result<(), IndexError> {
-        let actual = &self.allocator;
-        let rebuilt = Self::rebuild(config, state).allocator;
+        let rebuilt = Self::rebuild(config, state);
+        if rebuilt.borrowers.is_some() && self.borrowers.is_none() {
+            return Err(IndexError::Counts);
+        }
+        for (actual, rebuilt) in self.allocators().zip(rebuilt.allocators()) {
+            Self::compare(actual, rebuilt, state)?;
+        }
 
+        for quota in state.quotas() {
+            if consumption_differs(&self.allocator, state, quota.role()) {
+                return Err(IndexError::Consumed(quota.role().clone()));
+            }
+        }
+        Ok(())
+    }
+
+    fn compare(actual: &Allocator, rebuilt: &Allocator, state: &State) -> Result<(), IndexError> {
         let stats = actual.stats();
         let expected = rebuilt.stats();
         if stats.mismatches > 0 {
@@ -335,12 +430,7 @@ impl AllocatorIndex {
         }
 
         for agent in state.agents() {
-            check_agent(actual, &rebuilt, agent)?;
-        }
-        for quota in state.quotas() {
-            if consumption_differs(actual, state, quota.role()) {
-                return Err(IndexError::Consumed(quota.role().clone()));
-            }
+            check_agent(actual, rebuilt, agent)?;
         }
         for (framework, agent, _) in state.inverse_offers() {
             if !actual.has_inverse_offer(framework, agent) {
@@ -368,8 +458,7 @@ fn check_agent(actual: &Allocator, rebuilt: &Allocator, agent: &Agent) -> Result
         return Err(IndexError::Free(agent.id.clone()));
     }
 
-    let holders = agent.ledger.used().keys().chain(agent.ledger.offered().keys());
-    for (framework, role) in holders {
+    for ((framework, role), _) in agent.ledger.holdings().chain(agent.borrowed.holdings()) {
         if actual.held(framework, role, &agent.id) != rebuilt.held(framework, role, &agent.id) {
             return Err(IndexError::Held(framework.clone(), role.clone(), agent.id.clone()));
         }

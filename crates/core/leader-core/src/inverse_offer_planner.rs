@@ -43,7 +43,8 @@ impl InversePlanner {
         if self.in_flight.is_some() {
             return None;
         }
-        Some(index.allocator.next_inverse_wake(now)?.max(self.not_before))
+        let wakes = index.allocators().filter_map(|allocator| allocator.next_inverse_wake(now));
+        Some(wakes.min()?.max(self.not_before))
     }
 
     /// Makes and proposes a plan if the allocator has inverse offers and no plan is in flight.
@@ -52,10 +53,12 @@ impl InversePlanner {
             return;
         }
 
-        let plans = index.allocator.plan_inverse(context.now, PLAN_ITEMS_MAX);
-        if plans.is_empty() {
-            return;
-        }
+        // Only one allocator plans at a time, because a framework may hold resources in both.
+        let plans = index
+            .allocators_mut()
+            .map(|allocator| allocator.plan_inverse(context.now, PLAN_ITEMS_MAX))
+            .find(|plans| !plans.is_empty());
+        let Some(plans) = plans else { return };
 
         self.in_flight = Some(plans.iter().map(|plan| plan.agent.clone()).collect());
         self.entry_index = None;
@@ -75,7 +78,7 @@ impl InversePlanner {
         let agents = self.in_flight.as_deref().unwrap_or_default();
         for (position, agent) in agents.iter().enumerate() {
             if !was_issued(outcome, position) {
-                index.allocator.mark_dirty(agent);
+                index.mark_dirty(agent);
                 self.not_before = context.after(PAUSE_REFUSED);
             }
         }

@@ -1,5 +1,7 @@
 //! The leader: passes each input to the component that handles it, then runs everything that is due.
 
+use std::collections::BTreeSet;
+
 use mesarch_allocator::{Waiter, Why};
 use mesarch_state::{
     Change, Command, Effect, Outcome, State,
@@ -114,7 +116,8 @@ impl Leader {
         let others =
             [self.shared.timers.next(), self.shared.proposals.next_retry(), self.components.batch.next()];
         let inverse = self.components.inverse.next(&self.components.index, self.shared.now);
-        let expiry = self.components.index.allocator.next_expiry_wake();
+        let expiry =
+            self.components.index.allocators().filter_map(|allocator| allocator.next_expiry_wake()).min();
         let review = match self.plan_in_flight() {
             Some(_) => None,
             None => self.components.index.allocator.next_hold_review(),
@@ -144,12 +147,12 @@ impl Leader {
     /// Returns the number of frameworks that come last, because they have answered no offer since one
     /// expired.
     pub fn hoarding_frameworks(&self) -> usize {
-        self.components.index.allocator.hoarding_frameworks()
+        self.hoarding_ids().collect::<BTreeSet<_>>().len()
     }
 
     /// Returns the ids of the [`hoarding_frameworks`](Self::hoarding_frameworks).
     pub fn hoarding_ids(&self) -> impl Iterator<Item = &FrameworkId> {
-        self.components.index.allocator.hoarding_ids()
+        self.components.index.allocators().flat_map(|allocator| allocator.hoarding_ids())
     }
 
     /// Returns the agents that have conditions.
@@ -178,7 +181,7 @@ impl Leader {
     /// The cost is proportional to the number of agents in question.
     pub fn explain(&mut self, framework: &FrameworkId, agent: Option<&AgentId>, now: Millis) -> Vec<Why> {
         self.shared.now = now.max(self.shared.now);
-        self.components.index.allocator.explain(framework, agent, self.shared.now)
+        self.components.index.explain(framework, agent, self.shared.now)
     }
 
     /// Returns the name of the configured policy if this leader does not know it. The leader then uses the

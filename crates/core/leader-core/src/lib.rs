@@ -22,6 +22,7 @@ mod agent_removal;
 mod agent_reports;
 mod allocator_index;
 mod attach;
+mod borrowers;
 mod config;
 mod counters;
 mod feature_level;

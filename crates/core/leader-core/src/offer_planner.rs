@@ -77,7 +77,8 @@ impl Planner {
         if self.flight.is_some() {
             return None;
         }
-        Some(index.allocator.next_plan_wake(now)?.max(self.not_before))
+        let wakes = index.allocators().filter_map(|allocator| allocator.next_plan_wake(now));
+        Some(wakes.chain(index.allocator.next_sparing_wake(now)).min()?.max(self.not_before))
     }
 
     /// Makes and proposes a plan if the allocator has work and no plan is in flight.
@@ -86,7 +87,11 @@ impl Planner {
             return;
         }
 
-        let plans = index.allocator.plan(context.now, PLAN_OFFERS_MAX);
+        index.allocator.advance_sparing(context.now);
+        let mut plans = Vec::new();
+        for allocator in index.allocators_mut() {
+            plans.extend(allocator.plan(context.now, PLAN_OFFERS_MAX.saturating_sub(plans.len())));
+        }
         context.counters.plans += 1;
         context.counters.offers_planned += plans.len() as u64;
 
@@ -118,7 +123,7 @@ impl Planner {
             } else {
                 flight.refused += 1;
                 context.counters.offers_refused += 1;
-                index.allocator.mark_dirty(agent);
+                index.mark_dirty(agent);
             }
         }
 
@@ -164,7 +169,8 @@ pub(crate) fn was_issued(outcome: &Outcome, position: usize) -> bool {
 
 /// Proposes to rescind the offers that have expired.
 pub(crate) fn rescind_expired(context: &mut StepContext<'_>, index: &mut AllocatorIndex) {
-    let expired = index.allocator.expire_offers(context.now);
+    let expired: Vec<_> =
+        index.allocators_mut().flat_map(|allocator| allocator.expire_offers(context.now)).collect();
     context.counters.offers_expired += expired.len() as u64;
     for piece in expired.chunks(OFFERS_PER_COMMAND_MAX) {
         context.propose_with_retry(Command::RescindOffers(RescindOffers { offers: piece.to_vec() }));

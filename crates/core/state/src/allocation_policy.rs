@@ -64,7 +64,7 @@ impl ApplyContext<'_> {
     /// Updates the consumption after a framework took or released resources for a role.
     pub(crate) fn count_held(&mut self, role: &Role, resources: &Resources, count: Direction) {
         if !self.state.allocation_settings.quotas.is_empty() {
-            let amounts = counted(resources);
+            let amounts = counted_for(role, resources);
             self.state.allocation_settings.count(role.top_level(), &amounts, count);
         }
     }
@@ -136,6 +136,11 @@ impl State {
 /// Resources that count against the quota of a role when one of its frameworks holds them.
 pub(crate) fn counted(resources: &Resources) -> Quantities {
     resources.filter(Resource::counts_in_quota).quantities()
+}
+
+/// Like [`counted`], for the resources of any role. Preemptible work counts in no quota.
+pub(crate) fn counted_for(role: &Role, resources: &Resources) -> Quantities {
+    if role.is_preemptible() { Quantities::default() } else { counted(resources) }
 }
 
 fn add_agent(consumed: &mut Consumption, agent: &Agent, scope: HoldingScope) {

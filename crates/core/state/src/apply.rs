@@ -21,6 +21,7 @@ mod restore;
 mod security;
 mod sign_in;
 mod stack;
+mod take_back;
 mod task_lifecycle;
 mod term;
 mod termination;
@@ -30,6 +31,7 @@ pub(crate) mod victims;
 
 pub(crate) use agent_admin::GONE_AGENTS_MAX;
 pub use restore::DroppedRequests;
+pub(crate) use take_back::Claimant;
 pub(crate) use unreachable::forgetting_hash;
 
 #[cfg(test)]

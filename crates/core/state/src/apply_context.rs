@@ -4,12 +4,13 @@
 //! and executors. Each method keeps indexes and accounting consistent, and records the resulting changes and
 //! effects.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use mesarch_types::{AgentId, CommandStamp, Epoch, FrameworkId, OfferId, TaskId, resource::Resources};
 
 use crate::{
     allocation_policy::Direction,
+    apply::Claimant,
     change::{Change, Holding, Released},
     command::{ExecutorKey, OutboxPosition},
     effect::Effect,
@@ -29,6 +30,8 @@ pub(crate) struct ApplyContext<'a> {
     pub(crate) effects: Vec<Effect>,
     /// Draining agents that may have lost their last task. See [`ApplyContext::settle_drains`].
     pub(crate) emptied: Vec<AgentId>,
+    /// Agents whose borrowers may no longer fit. See [`ApplyContext::take_back`].
+    pub(crate) claims: BTreeMap<AgentId, Option<Claimant>>,
 }
 
 /// Tells whether a framework is notified when its offer ends.
@@ -42,7 +45,14 @@ pub(crate) enum Rescind {
 
 impl<'a> ApplyContext<'a> {
     pub(crate) fn new(state: &'a mut State, at: CommandStamp) -> Self {
-        Self { state, at, changes: Vec::new(), effects: Vec::new(), emptied: Vec::new() }
+        Self {
+            state,
+            at,
+            changes: Vec::new(),
+            effects: Vec::new(),
+            emptied: Vec::new(),
+            claims: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn epoch(&self) -> Epoch {
@@ -133,10 +143,15 @@ impl<'a> ApplyContext<'a> {
         };
         change(known);
         let (_, role) = holder;
-        if known.ledger.hold(side, holder.clone(), resources) {
+        let may_displace = side == LedgerKind::Used && (role.is_preemptible() || !known.borrowed.is_empty());
+        if known.ledger_mut(role).hold(side, holder.clone(), resources) {
             self.count_held(role, resources, Direction::In);
         } else {
             self.rebuild_ledger(agent);
+        }
+
+        if may_displace {
+            self.claim_used(agent, holder);
         }
     }
 
@@ -180,10 +195,16 @@ impl<'a> ApplyContext<'a> {
         };
         change(known);
         let (_, role) = holder;
-        if known.ledger.release(side, holder, resources) {
+        let may_regroup = side == LedgerKind::Used && known.has_borrowers();
+        if known.ledger_mut(role).release(side, holder, resources) {
             self.count_held(role, resources, Direction::Out);
         } else {
             self.rebuild_ledger(agent);
+        }
+
+        // An executor is preempted with its tasks, so the end of either can change the choice of victims.
+        if may_regroup {
+            self.claims.entry(agent.clone()).or_default();
         }
     }
 
@@ -208,11 +229,12 @@ impl<'a> ApplyContext<'a> {
     /// Like [`ApplyContext::rebuild_ledger`], for an agent whose consumption [`ApplyContext::count_agent`]
     /// has already subtracted.
     pub(crate) fn rebuild_uncounted_ledger(&mut self, agent: &AgentId) {
-        let Some(ledger) = self.state.computed_ledger(agent) else {
+        let Some((ledger, borrowed)) = self.state.computed_ledgers(agent) else {
             return;
         };
         if let Some(known) = self.agent_mut(agent) {
             known.ledger = ledger;
+            known.borrowed = borrowed;
         }
         self.count_agent(agent, Direction::In);
     }
@@ -230,7 +252,11 @@ impl<'a> ApplyContext<'a> {
         self.remove_holding_with(LedgerKind::Offered, &offer.agent, &holder, &resources, |agent| {
             agent.offers.remove(id);
         });
-        self.change(Change::OfferRemoved { offer: id.clone(), framework: offer.framework.clone() });
+        self.change(Change::OfferRemoved {
+            offer: id.clone(),
+            framework: offer.framework.clone(),
+            agent: offer.agent.clone(),
+        });
         Some(offer)
     }
 
@@ -348,8 +374,8 @@ impl Framework {
 }
 
 impl State {
-    /// Builds the ledger of an agent from its tasks, executors, vacancies and offers.
-    pub(crate) fn computed_ledger(&self, agent: &AgentId) -> Option<Ledger> {
+    /// Builds an agent's regular and preemptible ledger from its tasks, executors, vacancies and offers.
+    pub(crate) fn computed_ledgers(&self, agent: &AgentId) -> Option<(Ledger, Ledger)> {
         let known = self.agents.get(agent)?;
         let executors = known.executors.iter().filter_map(|(framework, executor)| {
             let key = ExecutorKey {
@@ -375,7 +401,11 @@ impl State {
             let vacancy = self.vacancies.get(key)?;
             Some((LedgerKind::Used, vacancy.holder.clone(), vacancy.resources.clone()))
         });
-        Some(Ledger::draw_up(&known.total(), executors.chain(tasks).chain(vacancies).chain(offers)))
+
+        let holdings = executors.chain(tasks).chain(vacancies).chain(offers);
+        let (borrowed, regular): (Vec<_>, Vec<_>) =
+            holdings.partition(|(_, (_, role), _)| role.is_preemptible());
+        Some((Ledger::draw_up(&known.total(), regular), Ledger::draw_up(&known.spec.total, borrowed)))
     }
 }
 

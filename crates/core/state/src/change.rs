@@ -55,6 +55,8 @@ pub enum Change {
         offer: OfferId,
         /// Recipient of the offer.
         framework: FrameworkId,
+        /// Agent that has the resources.
+        agent: AgentId,
     },
     /// A framework accepted or declined an offer that no longer exists.
     AnsweredLate(FrameworkId),

@@ -30,9 +30,11 @@ impl State {
         self.index_filters();
         self.index_ended_tasks();
         for id in self.agents.keys().cloned().collect::<Vec<AgentId>>() {
-            let ledger = self.computed_ledger(&id);
-            if let (Some(ledger), Some(agent)) = (ledger, self.agents.get_mut(&id)) {
-                Arc::make_mut(agent).ledger = ledger;
+            let ledgers = self.computed_ledgers(&id);
+            if let (Some((ledger, borrowed)), Some(agent)) = (ledgers, self.agents.get_mut(&id)) {
+                let agent = Arc::make_mut(agent);
+                agent.ledger = ledger;
+                agent.borrowed = borrowed;
             }
         }
         self.recount();

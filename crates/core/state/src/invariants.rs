@@ -36,6 +36,7 @@ pub struct Violation {
 pub fn check(state: &State) -> Result<(), Violation> {
     check_indexes(state)?;
     state.agents().try_for_each(check_agent)?;
+    state.agents().try_for_each(|agent| check_borrowers(state, agent))?;
     state.frameworks().try_for_each(check_framework)?;
     state.tasks().try_for_each(|task| check_task(state, task))?;
     check_data(state)?;
@@ -112,6 +113,12 @@ fn check_agent(agent: &Agent) -> Result<(), Violation> {
     require(withdrawn, "an overcommitted agent has no outstanding offers", &agent.id)?;
     let idle = agent.offers.is_empty() || agent.accepts_tasks();
     require(idle, "a detached agent has no outstanding offers", &agent.id)
+}
+
+fn check_borrowers(state: &State, agent: &Agent) -> Result<(), Violation> {
+    require(state.displaced_offers(agent).is_empty(), "preemptible offers fit beside all work", &agent.id)?;
+    let displaced = state.victims_of(agent, &Resources::default());
+    require(displaced.is_empty(), "a borrower fits beside regular work, or is a victim", &agent.id)
 }
 
 fn check_framework(framework: &Framework) -> Result<(), Violation> {

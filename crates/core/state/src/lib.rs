@@ -23,6 +23,7 @@
 mod allocation_policy;
 mod apply;
 mod apply_context;
+mod borrowing;
 mod ended_tasks;
 mod filters;
 mod ids;
@@ -48,6 +49,7 @@ mod testing;
 
 pub use allocation_policy::POLICY_DEFAULT;
 pub use apply::DroppedRequests;
+pub use borrowing::Borrower;
 pub use change::{Change, Holding, Released};
 pub use command::Command;
 pub use effect::Effect;

@@ -207,6 +207,7 @@ impl State {
         let outcome = outcome.unwrap_or_else(Outcome::Refused);
 
         context.follow_stacks();
+        context.take_back();
         context.settle_drains();
         let ApplyContext { changes, effects, .. } = context;
 

@@ -198,8 +198,9 @@ impl Viewer<'_> {
             let info = fields::AgentInfo(&agent.spec.info).without_resources().unwrap_or_default().into();
             copy.spec = Arc::new(AgentSpec { total, info, ..AgentSpec::clone(&agent.spec) });
         }
-        for book in [&mut copy.ledger.used, &mut copy.ledger.offered] {
-            book.retain(|(_, role), _| self.sees_role(role));
+        for ledger in [&mut copy.ledger, &mut copy.borrowed] {
+            ledger.used.retain(|(_, role), _| self.sees_role(role));
+            ledger.offered.retain(|(_, role), _| self.sees_role(role));
         }
         copy
     }

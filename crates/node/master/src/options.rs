@@ -99,7 +99,7 @@ pub struct Options {
     /// masters' own network may have failed; 100 disables this limit
     #[arg(long, default_value_t = Config::default().agent_removal_limit_percent, value_name = "PERCENT")]
     pub agent_removal_limit_percent: u32,
-    /// Maximum number of offers per second
+    /// Maximum number of offers per second, for regular and for preemptible roles each
     #[arg(long, default_value_t = Config::default().offers_per_second_max, value_name = "N")]
     pub offers_per_second_max: u32,
     /// Wait for the election timeout even if the leader's machine refuses connections, which normally proves

@@ -23,7 +23,9 @@ pub fn ranked(state: &State, mut reasons: Vec<Why>) -> Vec<Why> {
     let mut roles: Vec<Role> =
         reasons.iter().filter(follows_from_limit).filter_map(|why| why.role.clone()).collect();
     roles.dedup();
-    for role in roles.into_iter().filter(|role| !used_limits(state, role).is_empty()) {
+    for role in
+        roles.into_iter().filter(|role| !role.is_preemptible() && !used_limits(state, role).is_empty())
+    {
         let limit = Why { role: Some(role), agent: None, agents: 0, reason: Reason::OverLimit };
         if !reasons.iter().any(|why| (&why.role, &why.reason) == (&limit.role, &limit.reason)) {
             reasons.push(limit);
@@ -32,7 +34,7 @@ pub fn ranked(state: &State, mut reasons: Vec<Why>) -> Vec<Why> {
     reasons.sort_by_key(|why| match why.reason {
         Reason::OverLimit | Reason::NoAgentLargeEnough { .. } => 0,
         Reason::Refused { .. } | Reason::JustDeclined { .. } | Reason::Holds { .. } => 2,
-        Reason::WaitsForTick { .. } | Reason::Paced { .. } | Reason::InTurn => 3,
+        Reason::WaitsForTick { .. } | Reason::Paced { .. } | Reason::SparesBorrowers | Reason::InTurn => 3,
         _ => 1,
     });
     reasons

@@ -73,10 +73,10 @@ impl View {
             version: agent.spec.version.to_string(),
             resources: amounts(row.unrestricted_agent.total().iter()),
             used_resources: amounts(
-                row.unrestricted_agent.ledger.used().values().flat_map(|held| held.iter()),
+                row.unrestricted_agent.shown_used().values().flat_map(|held| held.iter()),
             ),
             offered_resources: amounts(
-                row.unrestricted_agent.ledger.offered().values().flat_map(|held| held.iter()),
+                row.unrestricted_agent.shown_offered().values().flat_map(|held| held.iter()),
             ),
             reserved_resources: reserved,
             attributes: attributes

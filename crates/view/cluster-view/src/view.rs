@@ -470,13 +470,10 @@ impl View {
         let total = Amounts::of(&unrestricted_agent.total());
         let none = Amounts::default();
         let mut usage = Usage::default();
-        let used =
-            unrestricted_agent.ledger.used().iter().map(|(holder, held)| (holder, Amounts::of(held), none));
-        let offered = unrestricted_agent
-            .ledger
-            .offered()
-            .iter()
-            .map(|(holder, held)| (holder, none, Amounts::of(held)));
+        let used = unrestricted_agent.shown_used();
+        let used = used.iter().map(|(holder, held)| (holder, Amounts::of(held), none));
+        let offered = unrestricted_agent.shown_offered();
+        let offered = offered.iter().map(|(holder, held)| (holder, none, Amounts::of(held)));
         for ((framework, role), used, offered) in used.chain(offered) {
             let held = Usage { used, offered };
             usage += held;

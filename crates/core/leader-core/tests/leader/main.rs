@@ -3,6 +3,7 @@
 mod administration;
 mod allocation_settings;
 mod attach;
+mod borrowers;
 mod cluster;
 mod copies;
 mod frameworks;

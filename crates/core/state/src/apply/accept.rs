@@ -330,6 +330,15 @@ impl ApplyContext<'_> {
                 LaunchRefusal::ExecutorEnding,
                 format!("Executor '{}' is being shut down", spec.id),
             )),
+            Some(known) if known.role.is_preemptible() != offered.role.is_preemptible() => {
+                Err(Rejection::new(
+                    LaunchRefusal::ExecutorDiffers,
+                    format!(
+                        "Regular and preemptible tasks cannot share executor '{}'; use another id",
+                        spec.id
+                    ),
+                ))
+            }
             Some(known) if known.spec.info == spec.info => Ok(ExecutorChoice::Known(key)),
             Some(_) => Err(Rejection::new(
                 LaunchRefusal::ExecutorDiffers,

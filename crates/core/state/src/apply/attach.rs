@@ -226,6 +226,7 @@ impl ApplyContext<'_> {
             id: id.clone(),
             nonce,
             ledger: Ledger::new(&spec.total),
+            borrowed: Ledger::new(&spec.total),
             converted: None,
             administration: Administration::default(),
             unavailability: self.state.unavailability_of(&spec.hostname),

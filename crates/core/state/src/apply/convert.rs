@@ -69,7 +69,7 @@ impl ApplyContext<'_> {
             }
             let Some(offer) = self.state.offers.get(id) else { break };
             let offered = offer.resources.without_allocation();
-            if overlaps(&wanted, &offered) {
+            if !offer.role.is_preemptible() && overlaps(&wanted, &offered) {
                 free = free.saturating_add(&offered);
                 offers.push(id.clone());
             }
@@ -95,6 +95,7 @@ impl ApplyContext<'_> {
 
     /// Sets the agent's total after a conversion. The agent must store the new version.
     pub(super) fn set_total(&mut self, agent: &AgentId, total: &Resources) {
+        self.claim_reserved(agent, total);
         self.count_agent(agent, crate::allocation_policy::Direction::Out);
         let version = self.epoch();
         if let Some(known) = self.state.agents.get_mut(agent).map(Arc::make_mut) {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, TaskState, resource::Resources};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, Reason, Role, TaskState, resource::Resources};
 
 use super::{
     attach::Returned,
@@ -372,7 +372,7 @@ impl ApplyContext<'_> {
 
         let key = task.key();
         if !state.is_terminal() {
-            self.make_room(agent, &task.spec.resources.without_allocation());
+            self.make_room(agent, &task.role, &task.spec.resources.without_allocation());
         }
         self.add_task(task, true);
         self.drop_delivered_task_data(&key);
@@ -384,8 +384,13 @@ impl ApplyContext<'_> {
     }
 
     /// Withdraws the agent's offers if they occupy resources that are already in use.
-    pub(super) fn make_room(&mut self, agent: &AgentId, resources: &Resources) {
-        if self.state.agents.get(agent).is_some_and(|known| !known.available().contains(resources)) {
+    pub(super) fn make_room(&mut self, agent: &AgentId, role: &Role, resources: &Resources) {
+        if self
+            .state
+            .agents
+            .get(agent)
+            .is_some_and(|known| !known.ledger_of(role).available().contains(resources))
+        {
             self.withdraw_offers_of_agent(agent);
         }
     }
@@ -480,7 +485,7 @@ impl ApplyContext<'_> {
         let resources = item.spec.resources.without_allocation();
         let agent = key.agent.clone();
 
-        self.make_room(&agent, &resources);
+        self.make_room(&agent, &role, &resources);
         self.add_executor(Executor {
             key,
             spec: item.spec,

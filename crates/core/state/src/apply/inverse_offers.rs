@@ -29,7 +29,8 @@ impl ApplyContext<'_> {
         if agent.version != item.agent_version || !agent.is_active() || agent.unavailability.is_none() {
             return Err(OfferRefusal::AgentChanged);
         }
-        let holdings = [agent.ledger.used(), agent.ledger.offered()];
+        let holdings =
+            [agent.ledger.used(), agent.ledger.offered(), agent.borrowed.used(), agent.borrowed.offered()];
         let holds_resources = holdings
             .into_iter()
             .flat_map(|by_holder| by_holder.keys())

@@ -93,7 +93,7 @@ impl ApplyContext<'_> {
             return Err(OfferRefusal::AgentChanged);
         }
 
-        if wanted.is_empty() || !agent.available().contains(wanted) {
+        if wanted.is_empty() || !agent.available_to(role).contains(wanted) {
             return Err(OfferRefusal::Resources);
         }
         self.check_limit(role, wanted)?;

@@ -54,6 +54,9 @@ impl ApplyContext<'_> {
             validated =
                 Err(format!("The unacknowledged operations of this user would exceed {max} bytes").into());
         }
+        if validated.is_ok() && offered.role.is_preemptible() {
+            validated = Err("Borrowed resources can only be used for tasks; use a regular role".into());
+        }
 
         let result = validated.and_then(|conversion| self.convert_offered(offered, id.as_ref(), &conversion));
         let Some(id) = id else { return };

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use mesarch_types::{OfferId, Quantities, Quota, QuotaError, Role, Scalar, resource::Resources};
 
 use crate::{
-    allocation_policy::{ENTRIES_MAX, HoldingScope, counted},
+    allocation_policy::{ENTRIES_MAX, HoldingScope, counted, counted_for},
     apply_context::{ApplyContext, Rescind},
     command::{OfferItem, SetQuota},
     outcome::{CommandRejection, OfferRefusal, OperatorError, Outcome},
@@ -114,7 +114,7 @@ impl ApplyContext<'_> {
         let mut rescinded = 0;
         for offer in self.offers_of(own) {
             let Some(known) = self.state.offers.get(&offer) else { continue };
-            let amounts = counted(&known.resources.without_allocation());
+            let amounts = counted_for(&known.role, &known.resources.without_allocation());
             if self.is_over(known.role.top_level(), &amounts) {
                 self.withdraw_offer(&offer, Rescind::Announced);
                 rescinded += 1;
@@ -157,7 +157,7 @@ impl ApplyContext<'_> {
             }
             let Some(known) = self.state.offers.get(&offer) else { continue };
             if self.blocks_guarantee(&known.role, &known.resources, &lacking) {
-                let amounts = counted(&known.resources.without_allocation());
+                let amounts = counted_for(&known.role, &known.resources.without_allocation());
                 self.withdraw_offer(&offer, Rescind::Announced);
                 lacking = lacking.saturating_sub(&amounts);
                 rescinded += 1;
@@ -169,7 +169,7 @@ impl ApplyContext<'_> {
     /// Returns true if an offer has resources that are `lacking`, and its role has no guarantee for any of
     /// its resources.
     pub(super) fn blocks_guarantee(&self, role: &Role, offered: &Resources, lacking: &Quantities) -> bool {
-        let amounts = counted(&offered.without_allocation());
+        let amounts = counted_for(role, &offered.without_allocation());
         amounts.iter().any(|(kind, _)| !lacking.get(kind).is_zero()) && !self.has_guarantee(role, &amounts)
     }
 
@@ -187,7 +187,7 @@ impl ApplyContext<'_> {
         }
 
         for item in planned {
-            let amounts = counted(&item.resources.without_allocation());
+            let amounts = counted_for(&item.role, &item.resources.without_allocation());
             if !self.has_guarantee(&item.role, &amounts) {
                 taken = taken.saturating_add(&amounts);
             }
@@ -230,7 +230,7 @@ impl ApplyContext<'_> {
             return Ok(());
         };
 
-        let amounts = counted(wanted);
+        let amounts = counted_for(role, wanted);
         let consumed = allocation_settings.consumed.get(role.top_level());
         let exceeds = quota.limits().iter().any(|(kind, limit)| {
             let more = amounts.get(kind);

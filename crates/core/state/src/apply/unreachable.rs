@@ -64,6 +64,7 @@ impl ApplyContext<'_> {
         let record = Arc::make_mut(&mut agent);
         record.attachment = attachment;
         record.ledger = Ledger::default();
+        record.borrowed = Ledger::default();
         record.set_hash = SetHash::default();
         // An unreachable agent must send an inventory anyway.
         record.must_send_inventory = false;
@@ -171,6 +172,7 @@ impl ApplyContext<'_> {
         record.attachment = Attachment::Detached { since, at };
         record.unavailability = unavailability;
         record.ledger = Ledger::new(&record.total());
+        record.borrowed = Ledger::new(&record.spec.total);
         record.set_hash = forgetting_hash(record);
         self.state.agents.insert(id.clone(), agent);
         self.count_agent(id, Direction::In);

@@ -72,9 +72,13 @@ pub struct Agent {
     /// each of them when it attaches.
     #[cbor(skip)]
     pub unsettled: u32,
-    /// Accounting of the agent's resources: used, offered and available.
+    /// Accounting of the agent's resources for regular work: used, offered and available.
     #[cbor(skip)]
     pub ledger: Ledger,
+    /// Accounting for preemptible work, as if it were alone on the agent. [`Agent::available_to`] also takes
+    /// regular work into account.
+    #[cbor(skip)]
+    pub borrowed: Ledger,
     /// Outstanding offers of the agent's resources.
     #[cbor(skip)]
     pub offers: BTreeSet<OfferId>,
@@ -348,7 +352,7 @@ impl Agent {
         self.is_active() && self.silence.is_none()
     }
 
-    /// Resources that are neither used nor offered. Empty while the agent is overcommitted.
+    /// Resources that no regular role uses or is offered. Empty while the agent is overcommitted.
     pub fn available(&self) -> &Resources {
         self.ledger.available()
     }

@@ -48,6 +48,16 @@ impl Ledger {
         &self.offered
     }
 
+    /// The used resources, and then the offered ones.
+    pub fn holdings(&self) -> impl Iterator<Item = (&Holder, &Resources)> {
+        self.used.iter().chain(&self.offered)
+    }
+
+    /// Returns true if nothing is used or offered.
+    pub fn is_empty(&self) -> bool {
+        self.used.is_empty() && self.offered.is_empty()
+    }
+
     /// Resources that are neither used nor offered.
     pub fn available(&self) -> &Resources {
         &self.available

@@ -19,9 +19,13 @@ fn choices(commands_max: usize) -> impl Strategy<Value = Vec<Choice>> {
     proptest::collection::vec(any::<Choice>(), 1..commands_max)
 }
 
-/// A third of the sequences has stacks.
+/// A third of the sequences has stacks, and half of them have borrowers.
 fn driver_for(choices: &[Choice]) -> Driver {
-    Driver::new(choices[0][3].is_multiple_of(3))
+    let mut driver = Driver::new(choices[0][3].is_multiple_of(3));
+    if choices[0][2].is_multiple_of(2) {
+        driver.roles = ["eng", "eng/preemptible", "preemptible"];
+    }
+    driver
 }
 
 /// Returns true if the effect's documentation allows its loss after this command.
@@ -164,13 +168,14 @@ impl Fold {
         assert!(self.frameworks.iter().eq(state.frameworks().map(|known| &known.id)));
         let asked = state.inverse_offers().map(|(framework, agent, _)| (framework.clone(), agent.clone()));
         assert!(self.asked.iter().cloned().eq(asked));
-        self.overlapped |= state.agents().any(|agent| agent.ledger.is_overcommitted());
+        self.overlapped |=
+            state.agents().any(|agent| agent.ledger.is_overcommitted() || agent.borrowed.is_overcommitted());
         if self.overlapped {
             return;
         }
         let mut held: BTreeMap<(AgentId, Holder), Resources> = BTreeMap::new();
         for agent in state.agents() {
-            for (holder, resources) in agent.ledger.used().iter().chain(agent.ledger.offered()) {
+            for (holder, resources) in agent.ledger.holdings().chain(agent.borrowed.holdings()) {
                 let sum = held.entry((agent.id.clone(), holder.clone())).or_default();
                 *sum = sum.checked_add(resources).expect("adds up");
             }

@@ -113,7 +113,7 @@ fn resources(state: &State, values: &mut Values) {
             let mut used = Scalar::ZERO;
             for agent in state.agents().filter(|agent| agent.is_active()) {
                 total = total.saturating_add(amount(&agent.total(), kind, revocable));
-                for held in agent.ledger.used().values() {
+                for held in agent.shown_used().values() {
                     used = used.saturating_add(amount(held, kind, revocable));
                 }
             }
@@ -148,7 +148,7 @@ fn allocator(state: &State, values: &mut Values) {
         let mut taken = Scalar::ZERO;
         for agent in state.agents() {
             total = total.saturating_add(amount(&agent.total(), kind, false));
-            for held in agent.ledger.used().values().chain(agent.ledger.offered().values()) {
+            for held in agent.shown_used().values().chain(agent.shown_offered().values()) {
                 taken = taken.saturating_add(amount(held, kind, false));
             }
         }

@@ -80,10 +80,10 @@ fn holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
     }
 
     for agent in state.agents() {
-        for ((_, role), used) in agent.ledger.used() {
+        for ((_, role), used) in agent.shown_used().iter() {
             all.entry(role.clone()).or_default().allocated.push(used.clone());
         }
-        for ((_, role), offered) in agent.ledger.offered() {
+        for ((_, role), offered) in agent.shown_offered().iter() {
             all.entry(role.clone()).or_default().offered.push(offered.clone());
         }
         for resource in agent.total().iter() {
@@ -99,7 +99,11 @@ fn holdings(state: &State) -> BTreeMap<Role, RoleHoldings<'_>> {
 fn view<'a>(state: &'a State, role: &Role, held: &RoleHoldings<'a>) -> RoleView<'a> {
     let allocated = quantities(&held.allocated);
     let offered = quantities(&held.offered);
-    let unreserved_use: Vec<Resources> = held.allocated.iter().map(Resources::unreserved).collect();
+    let unreserved_use: Vec<Resources> = if role.is_preemptible() {
+        Vec::new()
+    } else {
+        held.allocated.iter().map(Resources::unreserved).collect()
+    };
     let quota = state.quota(role);
 
     RoleView {

@@ -212,8 +212,8 @@ pub(super) fn slave(agent: &Agent, full: bool) -> SlaveView<'_> {
         registered_time: seconds(agent.registered),
         reregistered_time: agent.reregistered.map(seconds),
         resources: Amounts::of([total]),
-        used_resources: Amounts::of(agent.ledger.used().values()),
-        offered_resources: Amounts::of(agent.ledger.offered().values()),
+        used_resources: Amounts::of(agent.shown_used().values()),
+        offered_resources: Amounts::of(agent.shown_offered().values()),
         reserved_resources: reserved(total)
             .into_iter()
             .map(|(role, resources)| (role, Amounts::of([&resources])))
@@ -249,8 +249,8 @@ fn full_resources(agent: &Agent) -> FullResources {
             .map(|(role, resources)| (role, resources_to_json(&resources)))
             .collect(),
         unreserved_resources_full: resources_to_json(&total.unreserved()),
-        used_resources_full: ledger_to_json(agent.ledger.used()),
-        offered_resources_full: ledger_to_json(agent.ledger.offered()),
+        used_resources_full: ledger_to_json(&agent.shown_used()),
+        offered_resources_full: ledger_to_json(&agent.shown_offered()),
     }
 }
 

@@ -42,8 +42,8 @@ pub(super) fn to_message(agent: &Agent) -> AgentMessage {
         registered_time: Some(time(agent.registered)),
         reregistered_time: agent.reregistered.map(time),
         total_resources: resources_to_v1(&agent.total(), ResourceForm::Both),
-        allocated_resources: held(agent.ledger.used()),
-        offered_resources: held(agent.ledger.offered()),
+        allocated_resources: held(&agent.shown_used()),
+        offered_resources: held(&agent.shown_offered()),
         resource_providers: Vec::new(),
         capabilities: spec.capabilities.numbers().map(|number| Capability { r#type: Some(number) }).collect(),
     }

@@ -179,7 +179,7 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
             "The free resources are held for another framework",
             "That framework waits until enough room for its task is free.",
         ),
-        Reason::WaitsForTick { .. } | Reason::Paced { .. } | Reason::InTurn => {
+        Reason::WaitsForTick { .. } | Reason::Paced { .. } | Reason::SparesBorrowers | Reason::InTurn => {
             fixed(16, Harmless, "The framework gets the next offer", "")
         }
     }

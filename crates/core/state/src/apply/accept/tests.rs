@@ -41,7 +41,7 @@ fn accept_creates_a_staging_task_and_declines_the_rest() {
     let expect = Applied {
         outcome: Outcome::Accepted(vec![LaunchResult::Launched(launch)]),
         changes: vec![
-            Change::OfferRemoved { offer, framework: framework.clone() },
+            Change::OfferRemoved { offer, framework: framework.clone(), agent: agent.clone() },
             Change::TaskAdded(framework.clone(), spec.id.clone()),
             Change::Released { holding, how: Released::Refused { until: Millis(world.now + 5000) } },
         ],
@@ -198,7 +198,11 @@ fn accept_with_valid_offers_never_ends_a_live_task() {
             };
             let until = Millis(world.now + 5000);
             let rest = Change::Released { holding, how: Released::Refused { until } };
-            assert_eq!(applied.changes, [Change::OfferRemoved { offer, framework }, rest], "{name}");
+            assert_eq!(
+                applied.changes,
+                [Change::OfferRemoved { offer, framework, agent: other.clone() }, rest],
+                "{name}"
+            );
             assert_eq!(world.free(&other), crate::testing::TOTAL);
         }
     }

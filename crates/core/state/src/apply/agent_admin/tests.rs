@@ -49,7 +49,11 @@ fn a_drain_ends_when_the_last_terminal_status_is_acknowledged() {
     let stale = world.offer_item(&framework, &agent, "cpus:1;mem:128");
     let applied = world.apply(Command::DrainAgent(drain(&agent)));
     assert_eq!(applied.outcome, Outcome::Changed { rescinded: 1 });
-    assert!(applied.changes.contains(&Change::OfferRemoved { offer, framework: framework.clone() }));
+    assert!(applied.changes.contains(&Change::OfferRemoved {
+        offer,
+        framework: framework.clone(),
+        agent: agent.clone()
+    }));
     assert_eq!(kills(&applied.effects), 1);
     assert_eq!(state_of(&world, &agent), Some(DrainState::Draining));
 

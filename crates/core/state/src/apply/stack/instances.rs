@@ -71,7 +71,10 @@ impl ApplyContext<'_> {
                     frameworks.insert(framework);
                 }
                 Change::Agent(agent) => {
-                    let holders = state.agent(agent).into_iter().flat_map(|agent| agent.ledger.used().keys());
+                    let holders = state
+                        .agent(agent)
+                        .into_iter()
+                        .flat_map(|agent| agent.ledger.used().keys().chain(agent.borrowed.used().keys()));
                     frameworks.extend(holders.map(|(framework, _)| framework));
                 }
                 _ => {}

@@ -24,7 +24,8 @@ impl State {
     pub(crate) fn computed_vacancy(&self, stack: &Stack, service: &str, slot: SlotId) -> Option<Vacancy> {
         let place = stack.services.get(service)?.slots.get(&slot)?.place.as_ref()?;
         let agent = self.agent(&place.agent)?;
-        if on(Fault::ReleaseVacantPlace) {
+        // A borrower keeps no room that it does not use.
+        if stack.role.is_preemptible() || on(Fault::ReleaseVacantPlace) {
             return None;
         }
 
@@ -75,7 +76,8 @@ impl ApplyContext<'_> {
 
         self.release_vacancy(&key);
         if let Some(vacancy) = new {
-            self.make_room(&vacancy.agent, &vacancy.resources);
+            let (_, role) = &vacancy.holder;
+            self.make_room(&vacancy.agent, role, &vacancy.resources);
             self.taken(&vacancy.agent, &vacancy.holder, &vacancy.resources);
             self.add_vacancy(key, vacancy);
         }

@@ -10,7 +10,7 @@ impl Driver {
             _ => FrameworkCapabilities::NONE.with(FrameworkCapability::PartitionAware),
         };
         let roles: BTreeSet<Role> =
-            ROLES.iter().take(1 + usize::from(b % 3)).map(|role| Role::from(*role)).collect();
+            self.roles.iter().take(1 + usize::from(b % 3)).map(|role| Role::from(*role)).collect();
         let checkpoint = a.is_multiple_of(2);
         let info = FrameworkInfo {
             user: "user".into(),
@@ -73,7 +73,7 @@ impl Driver {
     }
 
     pub(super) fn roles(&self, a: u8, b: u8, c: u8) -> Command {
-        let roles = ROLES.iter().take(usize::from(b % 3)).map(|role| Role::from(*role)).collect();
+        let roles = self.roles.iter().take(usize::from(b % 3)).map(|role| Role::from(*role)).collect();
         let roles = FrameworkRoles { framework: self.framework(a), roles };
         if c.is_multiple_of(3) { Command::Suppress(roles) } else { Command::Revive(roles) }
     }

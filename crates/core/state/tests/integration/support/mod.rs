@@ -37,6 +37,8 @@ pub(crate) struct Driver {
     /// If true, half of the commands are about stacks. An instance takes several steps, so a smaller share
     /// would reach few cases.
     pub(crate) has_stacks: bool,
+    /// The roles of frameworks. Each framework has the first one.
+    pub(crate) roles: [&'static str; 3],
     serial: u64,
 }
 
@@ -71,7 +73,7 @@ fn encoded(message: &impl Message) -> Bytes {
 impl Driver {
     pub(crate) fn new(has_stacks: bool) -> Self {
         let at = CommandStamp { index: 0, position: 0, term: 0, now: Millis(1), wall: WallMillis(1) };
-        let mut driver = Self { state: State::new(), at, has_stacks, serial: 0 };
+        let mut driver = Self { state: State::new(), at, has_stacks, roles: ROLES, serial: 0 };
         let begin = driver.begin_term();
         driver.apply(begin);
         driver

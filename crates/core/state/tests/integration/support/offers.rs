@@ -12,7 +12,7 @@ impl Driver {
             let role = pick(framework.spec.roles.iter().cloned(), c)?;
             // Either all resources that are available to the role, like a real plan, or a fixed amount that
             // may not be available.
-            let all = agent.available().filter(|one| one.is_allocatable_to(&role));
+            let all = agent.available_to(&role).filter(|one| one.is_allocatable_to(&role));
             let some = || resources(what[usize::from(a ^ b) % what.len()]);
             Some(OfferItem {
                 framework: framework.id.clone(),
@@ -143,7 +143,7 @@ impl Driver {
         let framework = self.framework(a);
         let Some(known) = self.state.framework(&framework) else { return self.share(a, b, c) };
         let mut spec = (*known.spec).clone();
-        spec.roles = ROLES.iter().take(1 + usize::from(c % 3)).map(|role| Role::from(*role)).collect();
+        spec.roles = self.roles.iter().take(1 + usize::from(c % 3)).map(|role| Role::from(*role)).collect();
         spec.rules = Self::rules(c);
         spec.checkpoint ^= b == 3;
         let suppressed = spec.roles.iter().filter(|_| c.is_multiple_of(4)).cloned().collect();

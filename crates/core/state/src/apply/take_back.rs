@@ -1,0 +1,93 @@
+//! Takes back borrowed resources at the end of the command that gives them to regular work.
+//!
+//! The launch or reservation is already in the state. Nothing is therefore preempted for work that is then
+//! refused, and no other work can take the freed room.
+
+use mesarch_fault_injection::{Fault, on};
+use mesarch_types::{AgentId, FrameworkId, Resource, Resources, Role};
+
+use super::victims::Beneficiary;
+use crate::{
+    apply_context::{ApplyContext, Rescind},
+    change::Change,
+    model::Holder,
+};
+
+/// The regular work for which a command takes resources of an agent.
+pub(crate) struct Claimant {
+    role: Role,
+    /// `None` for a reservation.
+    framework: Option<FrameworkId>,
+}
+
+impl ApplyContext<'_> {
+    /// Records that a holder uses more of an agent with borrowers.
+    pub(crate) fn claim_used(&mut self, id: &AgentId, (framework, role): &Holder) {
+        let claimant = self.claims.entry(id.clone()).or_default();
+        if !role.is_preemptible() {
+            *claimant = Some(Claimant { role: role.clone(), framework: Some(framework.clone()) });
+        }
+    }
+
+    /// Records the role for which the agent's new total reserves more.
+    pub(super) fn claim_reserved(&mut self, id: &AgentId, total: &Resources) {
+        let Some(agent) = self.state.agent(id) else { return };
+        let made = total.saturating_sub(&agent.total());
+        let role = made.iter().find_map(Resource::reserved_role).cloned();
+        if let Some(role) = role {
+            self.claims.insert(id.clone(), Some(Claimant { role, framework: None }));
+        }
+    }
+
+    /// Rescinds the preemptible offers and preempts the borrowers that no longer fit on their agents.
+    pub(crate) fn take_back(&mut self) {
+        let mut claims = std::mem::take(&mut self.claims);
+        for change in &self.changes {
+            // The agent may have returned with fewer resources.
+            if let Change::Agent(id) = change {
+                claims.entry(id.clone()).or_default();
+            }
+        }
+
+        for (id, claimant) in claims {
+            let Some(agent) = self.state.agent(&id) else { continue };
+            for offer in self.state.displaced_offers(agent) {
+                self.withdraw_offer(&offer, Rescind::Announced);
+            }
+            self.preempt_displaced(&id, claimant);
+        }
+    }
+
+    fn preempt_displaced(&mut self, id: &AgentId, claimant: Option<Claimant>) {
+        let Some(agent) = self.state.agent(id) else { return };
+        let victims = self.state.victims_of(agent, &Resources::default());
+        if victims.is_empty() {
+            return;
+        }
+
+        let mut executors = Vec::new();
+        let mut tasks = Vec::new();
+        for victim in victims {
+            match victim.executor {
+                Some(executor) => executors.push(executor.key.clone()),
+                None => tasks.extend(victim.tasks.iter().map(|task| task.key())),
+            }
+        }
+        if on(Fault::PreemptRegular) {
+            let all = agent.tasks.iter().filter_map(|key| self.state.tasks.get(key));
+            tasks.extend(all.filter(|task| !task.role.is_preemptible()).map(|task| task.key()));
+        }
+
+        let claimant = claimant.unwrap_or_else(|| Claimant { role: Role::any(), framework: None });
+        let beneficiary = Beneficiary { role: &claimant.role, framework: claimant.framework.as_ref() };
+        for key in &executors {
+            self.preempt_executor(key, beneficiary);
+        }
+        for key in &tasks {
+            self.preempt_task(key, beneficiary);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
