@@ -5,7 +5,10 @@
 //! their lendable resources, and all regular use appears as one holder that never wants offers.
 
 use mesarch_allocator::{Allocator, RecoveryCause};
-use mesarch_state::{Change, State, model::Agent};
+use mesarch_state::{
+    Change, State,
+    model::{Agent, Framework},
+};
 use mesarch_types::{AgentId, AgentView, FrameworkId, FrameworkView, Millis, Role};
 
 /// Time between two checks whether the allocator is still needed. Building it visits all agents, so it must
@@ -30,7 +33,7 @@ impl Borrowers {
         };
 
         for framework in state.frameworks() {
-            borrowers.allocator.set_framework(preemptible_part(framework.view()));
+            set_framework(&mut borrowers.allocator, framework, state.now());
         }
         for agent in state.agents() {
             borrowers.follow_agent(regular, agent);
@@ -61,11 +64,17 @@ impl Borrowers {
             Change::AgentRemoved(id) => allocator.remove_agent(id),
             Change::Framework(id) => {
                 if let Some(framework) = state.framework(id) {
-                    allocator.set_framework(preemptible_part(framework.view()));
+                    set_framework(allocator, framework, state.now());
                 }
             }
             Change::FrameworkRemoved(id) => allocator.remove_framework(id),
-            Change::Revived { framework, roles } => allocator.revive(framework, roles),
+            Change::Revived { framework, roles } => {
+                allocator.revive(framework, roles);
+                // A stack revives its offers with each new demand.
+                if let Some(framework) = state.framework(framework) {
+                    set_framework(allocator, framework, state.now());
+                }
+            }
             Change::OfferRemoved { offer, .. } => allocator.offer_ended(offer),
             Change::AnsweredLate(framework) => allocator.mark_responsive(framework),
             Change::InverseOfferAdded { framework, agent } => allocator.add_inverse_offer(framework, agent),
@@ -119,9 +128,12 @@ pub(crate) fn regular_part(mut view: FrameworkView) -> FrameworkView {
     view
 }
 
-fn preemptible_part(mut view: FrameworkView) -> FrameworkView {
+/// Sets a framework with only its preemptible roles. Its demand decides the order within a role.
+fn set_framework(allocator: &mut Allocator, framework: &Framework, now: Millis) {
+    let mut view = framework.view();
     view.roles.retain(Role::is_preemptible);
-    view
+    allocator.set_framework(view);
+    allocator.set_demand(&framework.id, framework.demand.as_ref().map(|slot| &slot.demand), now);
 }
 
 fn agent_with_other_use(change: &Change) -> Option<&AgentId> {
