@@ -48,6 +48,9 @@ pub enum QuotaError {
     /// Only top-level roles can have a quota. Their descendants share it.
     #[error("role: cannot set a quota for {role}: only top-level roles can have one (here {top})")]
     Nested { role: Role, top: String },
+    /// Preemptible work counts in no quota.
+    #[error("role: cannot set a quota for {role}: preemptible work counts in no quota; set a weight instead")]
+    Preemptible { role: Role },
     /// The name is not a valid role.
     #[error("role: cannot set a quota for {role:?}: the role name is invalid")]
     InvalidRole { role: Role },
@@ -102,6 +105,9 @@ impl Quota {
     pub fn new(role: Role, guarantees: Quantities, limits: Quantities) -> Result<Self, QuotaError> {
         if !role.is_valid() {
             return Err(QuotaError::InvalidRole { role });
+        }
+        if role.is_preemptible() {
+            return Err(QuotaError::Preemptible { role });
         }
         if role.parent().is_some() {
             let top = role.top_level().to_owned();

@@ -12,6 +12,11 @@ pub const ROLE_DEPTH_MAX: usize = 32;
 /// Last component of the roles whose work may be preempted.
 const PREEMPTIBLE: &str = "preemptible";
 
+/// Like [`Role::is_preemptible`], for the name of a role.
+pub(crate) fn is_preemptible(role: &str) -> bool {
+    role.strip_suffix(PREEMPTIBLE).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+}
+
 /// Reason why a text is not a valid role.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidRole {
@@ -100,7 +105,7 @@ impl Role {
     /// Returns true if the last component is `preemptible`. Work in such a role borrows idle resources, and
     /// is killed when regular work needs them.
     pub fn is_preemptible(&self) -> bool {
-        self.as_str().strip_suffix(PREEMPTIBLE).is_some_and(|rest| rest.is_empty() || rest.ends_with('/'))
+        is_preemptible(self.as_str())
     }
 
     /// The role in which the owner of this role borrows. Fails if that role would be too long or too deep.
@@ -197,6 +202,14 @@ mod tests {
             let borrower = regular.preemptible().unwrap();
             assert!(borrower.is_valid() && borrower.is_preemptible(), "{borrower}");
             assert_eq!(borrower.preemptible().as_ref(), Ok(&borrower));
+        }
+    }
+
+    #[test]
+    fn nothing_is_reserved_for_a_preemptible_role() {
+        for (text, default_role) in [("cpus(eng/preemptible):1", "*"), ("cpus:1", "preemptible")] {
+            let error = crate::parse_resources(text, &default_role.into()).unwrap_err();
+            assert!(error.to_string().contains("reserve for a regular role"), "{error}");
         }
     }
 

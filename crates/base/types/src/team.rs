@@ -7,7 +7,10 @@ use std::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use crate::acl::{Acls, Action, Entity};
+use crate::{
+    acl::{Acls, Action, Entity},
+    role::is_preemptible,
+};
 
 /// The user and group ids that are reserved for teams. Agents need no account for them.
 pub const TEAM_USER_IDS: RangeInclusive<u32> = 2_000_000_001..=2_100_000_000;
@@ -59,6 +62,7 @@ pub fn is_team_name(name: &str) -> bool {
     let is_plain = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit();
     name.len() <= TEAM_NAME_BYTES_MAX
         && name.starts_with(is_plain)
+        && !is_preemptible(name)
         && name.chars().all(|letter| is_plain(letter) || matches!(letter, '-' | '_'))
 }
 

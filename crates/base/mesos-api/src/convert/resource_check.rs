@@ -124,7 +124,7 @@ fn check_disk(resource: &v1::Resource) -> Result<(), InvalidResource> {
 
 fn check_reservations(resource: &v1::Resource) -> Result<ReservationFormat, InvalidResource> {
     let old_role = resource.role.as_deref().unwrap_or("*");
-    parse_role(resource, old_role)?;
+    parse_reserved_role(resource, old_role)?;
 
     match resource.reservations.as_slice() {
         [] => check_old(resource, old_role),
@@ -136,8 +136,14 @@ fn check_reservations(resource: &v1::Resource) -> Result<ReservationFormat, Inva
     }
 }
 
-fn parse_role(resource: &v1::Resource, role: &str) -> Result<Role, InvalidResource> {
-    Role::parse(role).map_err(|source| InvalidResource::Role { name: resource.name.clone(), source })
+fn parse_reserved_role(resource: &v1::Resource, role: &str) -> Result<Role, InvalidResource> {
+    let role =
+        Role::parse(role).map_err(|source| InvalidResource::Role { name: resource.name.clone(), source })?;
+    if role.is_preemptible() {
+        let reason = "a preemptible role borrows only unreserved resources; reserve for a regular role";
+        return Err(InvalidResource::Reservation { name: resource.name.clone(), reason });
+    }
+    Ok(role)
 }
 
 fn check_old(resource: &v1::Resource, role: &str) -> Result<ReservationFormat, InvalidResource> {
@@ -169,7 +175,7 @@ fn check_new(
         let Some(role) = &reservation.role else {
             return fail("a reservation needs a role");
         };
-        let role = parse_role(resource, role)?;
+        let role = parse_reserved_role(resource, role)?;
         if role.is_any() {
             return fail("role \"*\" cannot be reserved");
         }

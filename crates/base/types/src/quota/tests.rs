@@ -14,6 +14,7 @@ fn errors_about_quotas_name_the_field_and_the_limit() {
     let many: Quantities = (0..101).map(|kind| (kind.to_string().into(), Scalar(1))).collect();
     let table = [
         ("eng/web", q("cpus:1"), none(), "role: cannot set a quota for eng/web"),
+        ("preemptible", q("cpus:1"), none(), "role: cannot set a quota for preemptible"),
         ("a//b", none(), none(), "role: cannot set a quota for \"a//b\""),
         ("eng", amounts(&[("cpus", -1)]), none(), "guarantees.cpus: -0.001 is negative"),
         ("eng", none(), many, "limits: 101 resource kinds exceed the limit of 100"),

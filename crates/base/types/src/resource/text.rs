@@ -65,6 +65,12 @@ pub enum ResourceTextError {
         /// The text between two semicolons.
         piece: String,
     },
+    /// A reservation names a preemptible role.
+    #[error("{piece:?}: a preemptible role borrows only unreserved resources; reserve for a regular role")]
+    Preemptible {
+        /// The text between two semicolons.
+        piece: String,
+    },
     /// Only plain amounts are allowed here.
     #[error("{piece:?} is not a plain amount")]
     NotAQuantity {
@@ -118,6 +124,9 @@ fn parse_resource(piece: &str, default_role: &Role) -> Result<Resource, Resource
         reservations.push(static_to(default_role.clone()));
     }
     check_refinement(&reservations, piece)?;
+    if reservations.iter().any(|reservation| reservation.role.is_preemptible()) {
+        return Err(ResourceTextError::Preemptible { piece: piece.to_owned() });
+    }
 
     Ok(Resource { reservations: reservations.into(), revocable, ..Resource::new(name, value) })
 }

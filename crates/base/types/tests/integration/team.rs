@@ -138,7 +138,9 @@ fn only_a_further_team_extends_permissions() {
 #[test]
 fn names_and_numbers_have_one_form() {
     assert!(["shop", "0-a_b", &"a".repeat(63)].into_iter().all(is_team_name));
-    assert!(!["", "*", "-a", "a/b", "Shop", "a.b", &"a".repeat(64)].into_iter().any(is_team_name));
+    assert!(
+        !["", "*", "-a", "a/b", "Shop", "a.b", "preemptible", &"a".repeat(64)].into_iter().any(is_team_name)
+    );
     let ids = ["2000000001", "+2000000001", "02000000001", "0", "1000"].map(team_user_id);
     assert_eq!(ids, [Some(2_000_000_001), None, None, None, None]);
 }

@@ -100,7 +100,8 @@ pub(super) fn check_name(name: &str) -> Result<(), Invalid> {
         return Ok(());
     }
     Err(invalid(format!(
-        "team: must have 1 to {TEAM_NAME_BYTES_MAX} small letters, digits, '-' and '_', and begin with a letter or digit"
+        "team: must have 1 to {TEAM_NAME_BYTES_MAX} small letters, digits, '-' and '_', begin with a letter or \
+         digit, and differ from `preemptible`, in which the role * borrows"
     )))
 }
 

@@ -63,6 +63,13 @@ pub(crate) fn validate_operation(
 }
 
 fn convert(operation: &offer::Operation, requester: &mut RequesterInfo) -> Result<Conversion, String> {
+    if requester.role.is_preemptible() {
+        return Err(format!(
+            "the preemptible role '{}' gets no reservations or persistent volumes; use a regular role",
+            requester.role
+        ));
+    }
+
     let kind = operation.r#type.and_then(|number| Type::try_from(number).ok()).unwrap_or(Type::Unknown);
     let missing = || format!("Expecting the field of {} to be present", kind.as_str_name());
     let conversion = match kind {
@@ -257,6 +264,14 @@ mod tests {
         check(r#"{"type":"RESERVE","reserve":{"source":[{DISK}],"resources":[{DISK,BY}]}}"#, Err("'source'"));
         check(r#"{"type":"RESERVE","id":{"value":"a/b"},"reserve":{"resources":[{DISK,BY}]}}"#, Err("id"));
         check(r#"{"type":"RESERVE","id":{"value":""},"reserve":{"resources":[{DISK,BY}]}}"#, Err("id"));
+    }
+
+    #[test]
+    fn a_borrower_neither_reserves_nor_creates_volumes() {
+        let borrower = RequesterInfo { role: "ra/preemptible".into(), ..requester() };
+        for operation in [r#"{"type":"RESERVE"}"#, r#"{"type":"CREATE"}"#] {
+            check_for(&borrower, operation, Err("use a regular role"));
+        }
     }
 
     #[test]

@@ -76,6 +76,8 @@ fn every_invalid_resource_is_rejected() {
         (new(&[reserved(None, Some("a"))]), "needs a type"),
         (new(&[reserved(dynamic, None)]), "needs a role"),
         (new(&[reserved(dynamic, Some("*"))]), "cannot be reserved"),
+        (new(&[reserved(dynamic, Some("a/preemptible"))]), "a regular role"),
+        (with(scalar("cpus", 1.0), |r| r.role = Some("preemptible".into())), "a regular role"),
         (new(&[reserved(fixed, Some("a")), reserved(fixed, Some("a/b"))]), "must be DYNAMIC"),
         (new(&[reserved(fixed, Some("a")), reserved(dynamic, Some("b"))]), "below the one"),
         (with(new(&[reserved(fixed, Some("a"))]), |r| r.role = Some("b".into())), "contradict"),
