@@ -5,6 +5,8 @@
 //! Only the leader knows the conditions of agents, so the scheduler records both facts in the state.
 //!
 //! A broken revision may cause such faults itself. It still fails, because its deadline runs between them.
+//!
+//! A preemptible stack is also blocked while it waits for room on agents that are large enough.
 
 use mesarch_state::{
     command::ServiceAction,
@@ -13,7 +15,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, data::MountRefusal};
 
 use crate::{
-    agents::{conditions, filter},
+    agents::{conditions, filter, resources::could_fit},
     context::{ServiceView, Target},
     data,
 };
@@ -84,6 +86,13 @@ fn waits_for_agent(view: &ServiceView<'_>, id: SlotId) -> bool {
         WaitReason::Predecessor => waits_for_engine(view, id),
         WaitReason::Volume => is_data_away(view, target),
         WaitReason::NoAgent | WaitReason::Constraints => is_matching_agent_away(view, target),
+        // A borrower loses its room to others, whatever its revision is.
+        WaitReason::Resources | WaitReason::Ports | WaitReason::Offer
+            if view.context.stack.role.is_preemptible() =>
+        {
+            let mut agents = view.context.state.agents();
+            agents.any(|agent| filter::accepts(view, target.spec, agent) && could_fit(view, target, agent))
+        }
         // A lack of room counts, even after the loss of an agent: the revision may ask for too much.
         _ => false,
     }

@@ -383,7 +383,12 @@ fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> S
             format!("resources: no agent has {} free together", first_few(amounts))
         }
     };
-    format!("{problem} ({}); reserve less in `deploy.resources`, or make room", agent_count(agents))
+    let advice = if view.context.stack.role.is_preemptible() {
+        "preemptible work waits until enough unreserved resources are idle"
+    } else {
+        "reserve less in `deploy.resources`, or make room"
+    };
+    format!("{problem} ({}); {advice}", agent_count(agents))
 }
 
 fn ports(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> String {

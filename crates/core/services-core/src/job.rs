@@ -209,7 +209,8 @@ pub(crate) fn timeout_at(view: &ServiceView<'_>, run: &Run, timeout: Millis) -> 
 
 /// The cluster time by which a run must start an instance; `None` while it has one, and in the queue.
 pub(crate) fn start_deadline(view: &ServiceView<'_>, run: &Run) -> Option<Millis> {
-    if waits_in_queue(view) || has_instances(view, run) {
+    let may_have_been_preempted = view.context.stack.role.is_preemptible() && run.last_task.is_some();
+    if waits_in_queue(view) || has_instances(view, run) || may_have_been_preempted {
         return None;
     }
 

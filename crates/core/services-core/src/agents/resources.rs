@@ -28,13 +28,21 @@ pub(crate) struct Allocation {
     pub(crate) lacking: Resources,
 }
 
-/// The resources of an agent that no task and no slot holds.
+/// The resources of an agent that no task and no slot holds. For a regular role, borrowers hold nothing.
 pub(crate) fn free_resources(agent: &Agent, role: &Role) -> Resources {
+    if role.is_preemptible() {
+        return usable(&agent.room_for_borrowers(), role);
+    }
+
     usable(&Resources::sum(agent.ledger.offered().values().chain([agent.available()])), role)
 }
 
 /// The rest of each limit of a role's quota. Offers do not count, because they end soon.
 pub(crate) fn free_quota(state: &State, role: &Role) -> Quantities {
+    if role.is_preemptible() {
+        return Quantities::default();
+    }
+
     let team = Role::from(role.top_level());
     let mut free = Quantities::default();
     let Some((quota, consumed)) = state.quota(&team).zip(state.consumed(&team)) else { return free };
@@ -56,8 +64,13 @@ pub(crate) fn could_fit(view: &ServiceView<'_>, target: Target<'_>, agent: &Agen
         view.context.state.vacant_resources(stack, view.name, target.id, agent).cloned().unwrap_or_default();
     let free = free_resources(agent, &stack.role).saturating_add(&vacant);
     let template = &target.spec.template;
+    let total = if stack.role.is_preemptible() {
+        usable(&agent.lendable(), &stack.role)
+    } else {
+        usable(&agent.total(), &stack.role)
+    };
     lacking_port(view, target, agent, &free).is_none()
-        && allocate(0, agent, template, &Held::default(), &usable(&agent.total(), &stack.role)).is_ok()
+        && allocate(0, agent, template, &Held::default(), &total).is_ok()
 }
 
 /// Returns a fixed port that the agent itself or another slot has.
@@ -132,12 +145,20 @@ pub(crate) fn allocate(
 
         let own = if port.host.is_some() { &held.resources } else { &held.dynamic_ports };
         let find = |pool: &Resources, seed| find_port(&pool.saturating_sub(&resources), port.host, seed);
-        let (number, resource) = find(own, 0).or_else(|| find(free, seed)).ok_or(WaitReason::Ports)?;
+        let (number, resource) = find(own, 0)
+            .or_else(|| find(&without_borrowed(agent, free), seed))
+            .or_else(|| find(free, seed))
+            .ok_or(WaitReason::Ports)?;
         ports[index] = number;
         resources = resources.saturating_add(&resource);
     }
 
     Ok(Allocation { lacking: resources.saturating_sub(&held.resources), resources, ports })
+}
+
+/// The part of `free` that no borrower uses.
+fn without_borrowed(agent: &Agent, free: &Resources) -> Resources {
+    agent.borrowed.used().values().fold(free.clone(), |rest, used| rest.saturating_sub(used))
 }
 
 /// Finds the `wanted` port, or else one in the upper half of the free ones. Low ports stay free for the

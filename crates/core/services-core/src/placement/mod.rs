@@ -9,7 +9,7 @@ pub(crate) mod demand;
 mod score;
 pub(crate) mod supply;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
     command::{InstanceLaunch, PlaceChange, StepStack},
@@ -297,9 +297,17 @@ fn best_fit<'a>(
     moves: bool,
 ) -> Result<Fit<'a>, WaitReason> {
     let target = request.target;
+    let mut with_victims = BTreeSet::new();
+    for agent in agents.iter().copied().filter(|agent| agent.has_borrowers()) {
+        if supply.preempts(agent, &target.spec.template, &held(view, request, agent, moves)) {
+            with_victims.insert(&agent.id);
+        }
+    }
+
+    let preempts = |agent: &Agent| with_victims.contains(&agent.id);
     let is_home = |agent: &Agent| is_own(view, request, agent) || data::has_unbound_copy(view, target, agent);
     let is_avoided = |agent: &Agent| is_home(agent) == moves;
-    score::rank(view, target, spread, agents, is_avoided, |agent| supply.has_offer(agent));
+    score::rank(view, target, spread, agents, is_avoided, preempts, |agent| supply.has_offer(agent));
 
     let mut nearest = WaitReason::Resources;
     for agent in agents.iter().copied() {

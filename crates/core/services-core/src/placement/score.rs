@@ -26,7 +26,10 @@ struct Score {
     may_lack_image: bool,
     /// Agents that cannot run the service are the emptiest ones, so every second move goes anywhere.
     shuffled: Option<u64>,
+    /// A job gives up its spread to spare borrowers. A service does not, because it must survive a failure.
+    preempts_for_job: bool,
     crowding: Crowding,
+    preempts: bool,
     /// An instance stays on its reservation, but does not take the one that is meant for another service.
     leaves_reservation: bool,
     lacks_offer: bool,
@@ -47,13 +50,14 @@ fn has_failed_to_start(slot: &Slot) -> bool {
     slot.last_failure().is_some_and(|end| !end.has_run)
 }
 
-/// Sorts agents, the best first. `is_avoided` and `has_offer` describe an agent.
+/// Sorts agents, the best first. `is_avoided`, `preempts` and `has_offer` describe an agent.
 pub(super) fn rank<'a>(
     view: &ServiceView<'a>,
     target: Target<'_>,
     spread: &Spread<'a>,
     agents: &mut [&'a Agent],
     is_avoided: impl Fn(&Agent) -> bool,
+    preempts: impl Fn(&Agent) -> bool,
     has_offer: impl Fn(&Agent) -> bool,
 ) {
     let stack = view.context.stack;
@@ -75,7 +79,9 @@ pub(super) fn rank<'a>(
             may_lack_image: has_failed_to_start(slot)
                 && last_image.is_some_and(|last| last.agent != agent.id),
             shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
+            preempts_for_job: view.spec.job.is_some() && preempts(agent),
             crowding: spread.crowding(agent),
+            preempts: preempts(agent),
             leaves_reservation: !has_reservation,
             lacks_offer: !has_offer(agent),
             has_gpus: agent.spec.total.size_of("gpus").0 > 0,

@@ -43,6 +43,8 @@ pub(crate) struct Supply<'a> {
     offered: BTreeMap<&'a AgentId, Resources>,
     /// The free resources of the agents that were looked at, even if they are offered.
     free: BTreeMap<&'a AgentId, Resources>,
+    /// The resources that the earlier choices take on agents with borrowers.
+    claimed: BTreeMap<&'a AgentId, Resources>,
     free_quota: OnceCell<Quantities>,
     pub(super) free_task_bytes: usize,
     pub(super) planned: Planned,
@@ -74,6 +76,7 @@ impl<'a> Supply<'a> {
             stack,
             offered,
             free: BTreeMap::new(),
+            claimed: BTreeMap::new(),
             free_quota: OnceCell::new(),
             free_task_bytes: state.free_task_bytes(&stack.role),
             planned: Planned::new(),
@@ -131,6 +134,17 @@ impl<'a> Supply<'a> {
         Ok(allocation)
     }
 
+    /// Returns true if an instance and the earlier choices fit on an agent only without some borrower.
+    pub(super) fn preempts(&mut self, agent: &'a Agent, template: &Template, held: &Held) -> bool {
+        if self.stack.role.is_preemptible() {
+            return false;
+        }
+        let Ok(allocation) = self.fit(agent, template, held) else { return false };
+
+        let claimed = self.claimed.get(&agent.id).cloned().unwrap_or_default();
+        !self.state.victims_of(agent, &claimed.saturating_add(&allocation.lacking)).is_empty()
+    }
+
     /// Like [`Self::fit`] with only the offered resources, which it takes.
     pub(super) fn take(&mut self, agent: &'a Agent, template: &Template, held: &Held) -> Option<Allocation> {
         let offered = self.offered.get(&agent.id).cloned().unwrap_or_default();
@@ -152,6 +166,11 @@ impl<'a> Supply<'a> {
     fn set_aside(&mut self, agent: &'a Agent, resources: &Resources) {
         let free = self.free(agent);
         *free = free.saturating_sub(resources);
+
+        if agent.has_borrowers() {
+            let claimed = self.claimed.entry(&agent.id).or_default();
+            *claimed = claimed.saturating_add(resources);
+        }
     }
 
     /// Asks for offers of these agents for a slot. A slot without room declines them, and so must ask again

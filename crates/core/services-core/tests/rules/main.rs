@@ -17,6 +17,7 @@ mod images;
 mod jobs;
 mod network;
 mod places;
+mod preemption;
 mod properties;
 mod queue;
 mod rollouts;

@@ -313,7 +313,8 @@ impl Stack {
         if refusal.is_some_and(MountRefusal::protects_data) {
             self.record_refusal(name, &instance);
         }
-        if instance.is_reachable && interruptions::is_interruption(&instance, task) {
+        let is_preemption = interruptions::is_preemption(&instance, task);
+        if !is_preemption && instance.is_reachable && interruptions::is_interruption(&instance, task) {
             self.record_interruption(at.now, name, &instance);
         }
 
@@ -328,6 +329,11 @@ impl Stack {
         service.reset_stalls(at.now, &instance);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
+        }
+
+        if is_preemption {
+            service.record_preemption(at.now, &instance);
+            return Some((EventKind::Ended, last_message(task)));
         }
 
         let is_job = instance.slot.run > 0;

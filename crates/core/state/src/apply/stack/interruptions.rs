@@ -6,7 +6,7 @@ use mesarch_types::{Millis, Reason, TaskState};
 
 use crate::model::{
     Task,
-    stack::{Instance, Rollout, Stack, StopReason},
+    stack::{Instance, Rollout, Service, Stack, StopReason},
 };
 
 /// Number of interruptions in a row that restart the deadline of a rollout. Further ones do not, because the
@@ -36,6 +36,23 @@ pub(super) fn is_interruption(instance: &Instance, task: &Task) -> bool {
         matches!(last.reason, Some(Reason::ExecutorTerminated | Reason::ExecutorRegistrationTimeout))
             || InstanceReport::of_status(&last.status).end_cause() == EndCause::Interrupted
     })
+}
+
+/// Returns true if an instance has ended only to make room for regular work. Its slot then counts nothing.
+pub(super) fn is_preemption(instance: &Instance, task: &Task) -> bool {
+    let was_stopped = instance.retirement.is_some() || task.state == TaskState::Killed;
+    !was_stopped && task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerPreempted))
+}
+
+impl Service {
+    /// Restarts the deadline of a rollout that waits for the slot. There is no limit, because a program
+    /// cannot cause its own preemption.
+    pub(super) fn record_preemption(&mut self, now: Millis, instance: &Instance) {
+        let is_awaited = self.slots.get(&instance.slot).is_some_and(|slot| slot.is_unproven());
+        if is_awaited && self.rollout.phase.is_active() {
+            self.rollout.progress_at = self.rollout.progress_at.max(now);
+        }
+    }
 }
 
 impl Stack {

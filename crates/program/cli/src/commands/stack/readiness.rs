@@ -76,7 +76,7 @@ impl WaitLimits {
             } else if !has_rollouts && degraded_for >= DEGRADED_MAX {
                 "the masters keep trying"
             } else if blocked_for >= BLOCKED_MAX {
-                "its rollout continues when its agents work again"
+                "its rollout continues when its agents can start instances again"
             } else {
                 continue;
             };

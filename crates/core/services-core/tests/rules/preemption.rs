@@ -1,0 +1,149 @@
+//! Stacks that borrow idle resources, and stacks that take them back.
+
+use mesarch_proto::{mesos::v1::TaskStatus, stack as pb};
+use mesarch_services_core::{compile, explain, framework_spec};
+use mesarch_state::{
+    Command, Outcome,
+    command::{RecordUpdates, SetQuota, StackChange, StatusUpdate},
+    model::{
+        Task,
+        stack::{Phase, Revision, SlotId, WaitReason},
+    },
+};
+use mesarch_types::{Quantities, Quota, Reason, Source, TaskState, UpdateUuid};
+use prost::Message;
+
+use crate::{cluster::*, network::create};
+
+/// Creates a preemptible stack of the team `shop`, and launches its instances.
+fn borrow(cluster: &mut Cluster, name: &str, service: pb::Service) {
+    let services = compile(&[service], |_, _| Ok(())).unwrap();
+    let change = StackChange::Create {
+        framework: framework_spec(name, &"shop/preemptible".into(), "nobody"),
+        revision: Revision { services, ..Revision::default() },
+        is_detached_run: false,
+    };
+    let outcome = cluster.apply(Command::ChangeStack(cluster.command(name, change)));
+    assert!(matches!(outcome, Outcome::StackChanged(_)), "{outcome:?}");
+
+    while cluster.simulation.step(name).1 {}
+}
+
+fn batch(tasks: u32) -> pb::Service {
+    pb::Service { replicas: Some(tasks), ..job("work", "v1", pb::Job::default()) }
+}
+
+fn victims(cluster: &Cluster) -> Vec<Task> {
+    cluster.state().tasks().filter(|task| task.is_victim()).cloned().collect()
+}
+
+fn end_victims(cluster: &mut Cluster) {
+    for task in victims(cluster) {
+        let update = StatusUpdate {
+            framework: task.framework.clone(),
+            task: task.spec.id.clone(),
+            launch: task.launch,
+            status: TaskStatus::default().encode_to_vec().into(),
+            state: TaskState::Gone,
+            latest: TaskState::Gone,
+            uuid: UpdateUuid([7; 16]),
+            source: Source::Agent,
+            reason: Some(Reason::ContainerPreempted),
+        };
+        cluster.apply(Command::RecordUpdates(RecordUpdates { agent: task.agent, updates: vec![update] }));
+    }
+}
+
+#[test]
+fn a_borrower_gets_what_is_idle_and_unreserved_whatever_the_quota_is() {
+    let mut cluster = Cluster::new(0);
+    cluster.add_agent_with("cpus:3;cpus(shop):1;mem:4096");
+    let quota = Quota::stored(SHOP.into(), &Quantities::default(), "cpus:1".parse().unwrap());
+    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
+
+    borrow(&mut cluster, SHOP, service("web", "v1", 4));
+    cluster.run(60);
+    assert_eq!(cluster.tasks("web").len(), 3);
+    assert_eq!(cluster.waits("web"), [WaitReason::Resources]);
+
+    let slot = SlotId { run: 0, number: 4 };
+    let text =
+        explain(cluster.state(), &cluster.simulation.conditions, cluster.stack(), "web", slot).unwrap();
+    assert!(text.contains("the most free is 0") && text.contains("preemptible work waits"), "{text}");
+}
+
+#[test]
+fn a_preempted_instance_counts_for_nothing_and_runs_again_after_any_wait() {
+    for work in [service("work", "v1", 1), batch(1)] {
+        let mut cluster = Cluster::new(1);
+        borrow(&mut cluster, SHOP, work);
+        cluster.run(1);
+
+        create(&mut cluster, "rival", &[service("web", "v1", 4)]);
+        end_victims(&mut cluster);
+        assert!(cluster.run(1200).is_empty());
+        assert_eq!(cluster.phase("work"), Phase::Updating);
+        let slot = cluster.stack().services["work"].slots.values().next().unwrap();
+        assert_eq!((slot.attempts, slot.failures), (0, 0));
+
+        cluster.add_agent();
+        assert_eq!(cluster.run(0).len(), 1);
+    }
+}
+
+#[test]
+fn the_rollout_of_a_borrower_that_fits_on_no_agent_fails() {
+    let mut cluster = Cluster::new(0);
+    cluster.add_agent_with("cpus:0.5;cpus(shop):4;mem:4096");
+    borrow(&mut cluster, SHOP, web("v1"));
+    cluster.run(1200);
+    assert_eq!(cluster.phase("web"), Phase::Failed);
+}
+
+#[test]
+fn a_stack_declines_an_offer_that_would_preempt_and_waits_for_an_idle_agent() {
+    for regular in [service("work", "v1", 1), batch(4)] {
+        let mut cluster = Cluster::new(1);
+        borrow(&mut cluster, "batch", batch(4));
+        cluster.deploy(&[regular]);
+        while cluster.state().offers().next().is_none() {
+            assert!(cluster.simulation.step(SHOP).1);
+        }
+
+        cluster.add_agent();
+        assert!(!cluster.run(60).is_empty());
+        assert!(victims(&cluster).is_empty());
+    }
+}
+
+#[test]
+fn a_service_preempts_to_keep_its_replicas_apart() {
+    let mut cluster = Cluster::new(1);
+    borrow(&mut cluster, "batch", batch(4));
+    cluster.add_agent();
+    cluster.deploy(&[service("web", "v1", 2)]).run(60);
+    assert_ne!(cluster.task("web.1").agent, cluster.task("web.2").agent);
+}
+
+#[test]
+fn a_dynamic_port_preempts_nothing_while_another_is_idle() {
+    let with_port = pb::Service { ports: vec![pb::Port::default()], ..service("web", "v1", 1) };
+    let mut cluster = Cluster::new(0);
+    cluster.add_agent_with("cpus:4;mem:4096;ports:[31000-31001]");
+    borrow(&mut cluster, "batch", with_port.clone());
+
+    cluster.deploy(&[with_port]).run(60);
+    assert_eq!(cluster.state().tasks().count(), 2);
+    assert!(victims(&cluster).is_empty());
+}
+
+#[test]
+fn a_service_that_loses_its_agent_in_a_cluster_full_of_borrowers_is_launched_after_10_seconds() {
+    let mut cluster = Cluster::with(&[service("web", "v1", 1)]);
+    borrow(&mut cluster, "batch", batch(11));
+    assert_eq!(cluster.state().tasks().count(), 12);
+
+    let lost = cluster.task("web").agent;
+    assert_eq!(cluster.silence(&lost, false).run(60), ["5 +web.1 v1"]);
+    assert_eq!(victims(&cluster).len(), 1);
+}
