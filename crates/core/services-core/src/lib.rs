@@ -102,7 +102,7 @@ pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve
 pub use discovery::{Endpoint, discovery_advice, ready_instances};
 pub use explain::{SinglePoint, explain, single_point_of_failure};
 pub use open_ports::open_ports;
-pub use plan::plan;
+pub use plan::{plan, plan_for};
 pub use present_images::PresentImages;
 pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};

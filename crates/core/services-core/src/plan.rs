@@ -6,14 +6,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_mesos_api::privileges::is_confined;
 use mesarch_proto::cluster::{ServicePlan, StackPlan, service_plan::Change};
 use mesarch_state::{
-    State,
+    State, Viewer,
     command::{ServiceAction, StepStack},
     model::stack::{
         Instance, Location, PortRange, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
     },
 };
 use mesarch_types::{
-    AgentCondition,
+    AgentCondition, AgentId,
+    acl::Permissions,
     data::VolumeKind,
     text::{first_few, port_ranges},
     user_namespace::UserNamespace,
@@ -63,11 +64,23 @@ struct ServiceTrace {
 struct Recorder {
     traces: BTreeMap<String, ServiceTrace>,
     lines: Vec<String>,
+    /// The agents that get an instance or a place.
+    agents: BTreeSet<AgentId>,
 }
 
 /// Returns what the stack `name` does if every new instance works. `simulation` has the change, and `before`
 /// lacks it.
-pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> StackPlan {
+pub fn plan(before: Option<&Stack>, simulation: Simulation, name: &str) -> StackPlan {
+    plan_for(Viewer(&Permissions::all()), before, simulation, name)
+}
+
+/// Like [`plan()`], but only counts the preempted tasks that `viewer` may not see.
+pub fn plan_for(
+    viewer: Viewer<'_>,
+    before: Option<&Stack>,
+    mut simulation: Simulation,
+    name: &str,
+) -> StackPlan {
     let Some(changed) = simulation.state.stack(name).cloned() else { return StackPlan::default() };
     let start = simulation.clone();
     let mut recorder = Recorder::default();
@@ -120,11 +133,42 @@ pub fn plan(before: Option<&Stack>, mut simulation: Simulation, name: &str) -> S
         kept_images: kept_images(&changed),
         warnings: [
             limits_from_quota(&start.state, &changed),
+            preemptions(viewer, &start.state, &simulation.state, &recorder.agents),
             udp_warnings(&changed),
             name_warnings(&changed),
         ]
         .concat(),
     }
+}
+
+/// Warns of the tasks on these agents that become victims between `start` and `end`.
+fn preemptions(viewer: Viewer<'_>, start: &State, end: &State, agents: &BTreeSet<AgentId>) -> Vec<String> {
+    let keys = agents.iter().filter_map(|id| start.agent(id)).flat_map(|agent| &agent.tasks);
+    let victims = keys
+        .filter(|(framework, id)| end.task(framework, id).is_some_and(|task| task.is_victim()))
+        .filter_map(|(framework, id)| start.task(framework, id))
+        .filter(|task| !task.is_victim());
+
+    let mut visible = BTreeMap::<&str, Vec<String>>::new();
+    let mut hidden = 0;
+    for task in victims {
+        if start.framework(&task.framework).is_some_and(|framework| viewer.sees_task(framework, task)) {
+            let name = format!("{} on {}", task.spec.id, start.host_of(&task.agent));
+            visible.entry(task.role.as_str()).or_default().push(name);
+        } else {
+            hidden += 1;
+        }
+    }
+
+    let mut warnings = Vec::new();
+    for (role, tasks) in visible {
+        warnings.push(format!("would preempt in the role {role}: {}", first_few(tasks)));
+    }
+    if hidden > 0 {
+        let noun = if hidden == 1 { "task" } else { "tasks" };
+        warnings.push(format!("would preempt {hidden} {noun} that you may not see"));
+    }
+    warnings
 }
 
 /// Warns of limits that the definition does not name. Unchanged services count too, because the quota may be
@@ -279,7 +323,10 @@ impl Recorder {
             }
         }
 
+        let places = step.places.iter().flat_map(|change| &change.place);
+        self.agents.extend(places.map(|place| place.agent.clone()));
         for launch in &step.launches {
+            self.agents.insert(launch.agent.clone());
             let trace = self.traces.entry(launch.service.clone()).or_default();
             if trace.failure.is_none() {
                 trace.starts += 1;

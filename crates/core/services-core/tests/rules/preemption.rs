@@ -1,16 +1,16 @@
 //! Stacks that borrow idle resources, and stacks that take them back.
 
 use mesarch_proto::{mesos::v1::TaskStatus, stack as pb};
-use mesarch_services_core::{compile, explain, framework_spec};
+use mesarch_services_core::{compile, explain, framework_spec, plan_for};
 use mesarch_state::{
-    Command, Outcome,
+    Command, Outcome, Viewer,
     command::{RecordUpdates, SetQuota, StackChange, StatusUpdate},
     model::{
         Task,
         stack::{Phase, Revision, SlotId, WaitReason},
     },
 };
-use mesarch_types::{Quantities, Quota, Reason, Source, TaskState, UpdateUuid};
+use mesarch_types::{Quantities, Quota, Reason, Source, TaskState, UpdateUuid, acl::Permissions};
 use prost::Message;
 
 use crate::{cluster::*, network::create};
@@ -146,4 +146,18 @@ fn a_service_that_loses_its_agent_in_a_cluster_full_of_borrowers_is_launched_aft
     let lost = cluster.task("web").agent;
     assert_eq!(cluster.silence(&lost, false).run(60), ["5 +web.1 v1"]);
     assert_eq!(victims(&cluster).len(), 1);
+}
+
+#[test]
+fn a_plan_names_the_victims_that_its_caller_may_see_and_counts_the_others() {
+    let mut cluster = Cluster::new(1);
+    borrow(&mut cluster, "batch", batch(3));
+    cluster.deploy(&[web("v1")]);
+    let warnings = |permissions: &Permissions| {
+        plan_for(Viewer(permissions), None, cluster.simulation.clone(), SHOP).warnings
+    };
+
+    assert_eq!(warnings(&Permissions::default()), ["would preempt 2 tasks that you may not see"]);
+    let text = warnings(&Permissions::all()).concat();
+    assert_eq!(text.matches("batch_work.").count(), 2, "{text}");
 }

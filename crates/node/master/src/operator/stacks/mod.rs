@@ -14,9 +14,9 @@ use mesarch_proto::{
     cluster::{Consent, StackPlan},
     stack::{ChangeReply, ChangeRequest, PlanRequest, change_request::Change},
 };
-use mesarch_services_core::{Simulation, Survey, plan, unlocated_volumes};
+use mesarch_services_core::{Simulation, Survey, plan_for, unlocated_volumes};
 use mesarch_state::{
-    Command, Outcome,
+    Command, Outcome, Viewer,
     command::{AuditSubject, MarkUnreachable, StackChange},
     model::stack::{Location, Receipt},
     outcome::{OperatorError, StackError},
@@ -113,7 +113,8 @@ impl Operator<'_> {
         }
 
         let name = change.stack.clone();
-        let (Translator { published, now, wall, tags, .. }, prepared) = self.prepare(change).await?;
+        let (Translator { published, now, wall, tags, permissions, .. }, prepared) =
+            self.prepare(change).await?;
 
         let (revision, missing, warnings) = match &prepared {
             Prepared::Command { command, missing, warnings } => {
@@ -149,7 +150,8 @@ impl Operator<'_> {
             let described = changed.as_ref().zip(revision.as_ref());
             let inputs =
                 described.map(|(stack, revision)| inputs::describe(&simulation.state, stack, revision));
-            let mut plan = plan(state.stack(&name).map(|stack| &**stack), simulation, &name);
+            let before = state.stack(&name).map(|stack| &**stack);
+            let mut plan = plan_for(Viewer(&permissions), before, simulation, &name);
             plan.warnings.extend(warnings);
             plan.warnings.extend(tags.warnings);
             plan.inputs = inputs.unwrap_or_default();
