@@ -25,6 +25,7 @@
 //! | templates | `template.rs`, `schedule.rs`, `mounts.rs`, `users.rs`, `user_namespaces.rs`, `diff.rs` | What does a service use? |
 //! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs`, `open_ports.rs` | Where do requests go? |
 //! | definitions | `definition.rs`, `decompile.rs` | Is a definition valid, and what are its defaults? |
+//! | borrowing | `preemptible.rs` | What must a preemptible stack do without? |
 //! | warnings | `warnings.rs` | May further replicas harm the data of a service? |
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
@@ -75,6 +76,7 @@ mod open_ports;
 mod orders;
 mod placement;
 mod plan;
+mod preemptible;
 mod present_images;
 mod pull;
 mod replacement;
@@ -103,6 +105,7 @@ pub use discovery::{Endpoint, discovery_advice, ready_instances};
 pub use explain::{SinglePoint, explain, single_point_of_failure};
 pub use open_ports::open_ports;
 pub use plan::{plan, plan_for};
+pub use preemptible::make_preemptible;
 pub use present_images::PresentImages;
 pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};

@@ -26,7 +26,7 @@ use crate::{
     definition::stops_first_by_default,
     diff::differences,
     explain::{REMAPPING_HIDES, explain},
-    mounts, pull,
+    mounts, preemptible, pull,
     routes::ExternalNetworks,
     schedule::next_run,
     simulation::Simulation,
@@ -134,6 +134,7 @@ pub fn plan_for(
         warnings: [
             limits_from_quota(&start.state, &changed),
             preemptions(viewer, &start.state, &simulation.state, &recorder.agents),
+            preemptible::warnings(&changed),
             udp_warnings(&changed),
             name_warnings(&changed),
         ]

@@ -13,7 +13,7 @@ use mesarch_proto::{
 };
 use mesarch_services_core::{
     Simulation, UserNamespaces, carry_over, compile, framework_spec, is_memory_limited, is_stack_name,
-    overfull_networks, replica_warnings, reserve_memory_limit,
+    make_preemptible, overfull_networks, replica_warnings, reserve_memory_limit,
 };
 use mesarch_state::{
     Command, Outcome, Published, State, Viewer,
@@ -237,9 +237,7 @@ impl Translator {
         allowed?;
 
         // The team could have taken the name on purpose: it can enter the instances, and read their secrets.
-        if definition.is_some_and(|new| new.role.is_empty())
-            && self.default_role()?.as_str() != stack.role.top_level()
-        {
+        if definition.is_some_and(|new| new.role.is_empty()) && !self.has_default_owner(stack)? {
             let role = &stack.role;
             return Err(ApiError::Conflict(format!(
                 "the stack {name} belongs to {role}; add --team '{role}' to replace it, or choose another --name"
@@ -251,9 +249,13 @@ impl Translator {
             role: stack.role.clone(),
             user: framework.spec.user.clone(),
         };
-        let requested = definition.iter().flat_map(|new| {
-            [("role", &new.role, owner.role.as_str()), ("x-mesarch.user", &new.user, &owner.user)]
-        });
+        let Some(definition) = definition else { return Ok(owner) };
+
+        let role = requested_role(definition, || Ok(stack.role.clone()))?;
+        let requested = [
+            ("role", role.as_str(), owner.role.as_str()),
+            ("x-mesarch.user", definition.user.as_str(), &*owner.user),
+        ];
         for (field, new, old) in requested {
             if !new.is_empty() && new != old {
                 return Err(invalid(format!(
@@ -263,6 +265,12 @@ impl Translator {
             }
         }
         Ok(owner)
+    }
+
+    /// Returns true if a stack belongs to the caller's default role, or borrows for it.
+    fn has_default_owner(&self, stack: &Stack) -> Result<bool, ApiError> {
+        let default = self.default_role()?;
+        Ok(default.as_str() == stack.role.top_level() || default.preemptible().as_ref() == Ok(&stack.role))
     }
 
     fn default_role(&self) -> Result<Role, ApiError> {
@@ -278,10 +286,7 @@ impl Translator {
     }
 
     fn new_owner(&self, name: &str, definition: &Definition) -> Result<Owner, ApiError> {
-        let role = match definition.role.as_str() {
-            "" => self.default_role()?,
-            role => Role::parse(role).map_err(|error| invalid(format!("role: {error}")))?,
-        };
+        let role = requested_role(definition, || self.default_role())?;
         check_may_manage(&self.permissions, &self.author, &role, definition.is_run.then_some(&self.author))?;
 
         let is_one_off = |service: &Service| service.job.as_ref().is_some_and(|job| job.schedule.is_empty());
@@ -487,6 +492,9 @@ impl Translator {
             Ok(())
         });
         let mut services = compiled.map_err(|errors| invalid(error_lines(&errors)))?;
+        if owner.role.is_preemptible() {
+            make_preemptible(&mut services).map_err(|errors| invalid(error_lines(&errors)))?;
+        }
 
         self.bind_links(&mut services)?;
         UserNamespaces { state: self.state(), stack: stack_name, role: &owner.role }.choose(&mut services);
@@ -591,6 +599,18 @@ impl Translator {
         }
         Ok(())
     }
+}
+
+/// Returns the role for which a definition asks. `default` applies if it names none.
+fn requested_role(
+    definition: &Definition,
+    default: impl FnOnce() -> Result<Role, ApiError>,
+) -> Result<Role, ApiError> {
+    let mut role = if definition.role.is_empty() { Ok(default()?) } else { Role::parse(&definition.role) };
+    if definition.is_preemptible {
+        role = role.and_then(|role| role.preemptible());
+    }
+    role.map_err(|error| invalid(format!("role: {error}")).into())
 }
 
 /// Refuses a request that lacks consents, and names their flags.

@@ -61,6 +61,8 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
         // `--port` asks for a port of the agent.
         is_discoverable: !arguments.task.port.is_empty(),
         disable_check: true,
+        // As in an attached run, `--volume` then binds the tasks to no agent.
+        is_ephemeral: arguments.is_preemptible(),
         constraints: arguments.constraint.iter().map(|constraint| constraint.0.clone()).collect(),
         update: Some(Update { deadline_ms: Some(deadline_ms), ..Update::default() }),
         shutdown_delay_ms: Some(0),

@@ -87,6 +87,10 @@ pub struct Arguments {
     /// Role that receives the resources; a team's role is its name [default: that of your team, or else *]
     #[arg(long, visible_alias = "team", value_name = "ROLE")]
     role: Option<String>,
+    /// Borrow idle resources outside of the quota. A task ends when regular work needs the room; with
+    /// --detach, it runs again later
+    #[arg(long)]
+    preemptible: bool,
     /// User as which the command runs on the agent [default: that of the team, or else the current user]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
@@ -171,6 +175,10 @@ pub(super) fn framework_name(task_name: &str) -> String {
 }
 
 impl Arguments {
+    fn is_preemptible(&self) -> bool {
+        self.preemptible || self.role.as_deref().is_some_and(|role| Role::from(role).is_preemptible())
+    }
+
     /// Prints a status line, unless the user wants none.
     fn report(&self, text: &str) {
         if !self.quiet {

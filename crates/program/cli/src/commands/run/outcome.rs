@@ -13,7 +13,8 @@ const STATUS_NOT_FOUND: u8 = 127;
 
 /// Formats a status update as one line.
 pub(super) fn describe(status: &TaskStatus, host: &str, ports: &[u64]) -> String {
-    let mut line = format!("task {} on {host}: {}", status.task_id.value, status.state().as_str_name());
+    let state = if is_preempted(status) { "preempted" } else { status.state().as_str_name() };
+    let mut line = format!("task {} on {host}: {state}", status.task_id.value);
     if let Some(message) = status.message.as_deref().filter(|message| !message.is_empty()) {
         line.push_str(&format!(" ({message})"));
     }
@@ -22,6 +23,11 @@ pub(super) fn describe(status: &TaskStatus, host: &str, ports: &[u64]) -> String
         line += &format!(" at {}", addresses.join(", "));
     }
     line
+}
+
+/// Returns true if the task has ended to make room for regular work. Its message says for whom.
+pub(super) fn is_preempted(status: &TaskStatus) -> bool {
+    is_terminal(status.state()) && status.reason() == Reason::ContainerPreempted
 }
 
 /// Returns true if the task has ended in a way that neither its output nor its exit status explains.
@@ -95,6 +101,19 @@ mod tests {
         };
         assert!(hint("ubuntu", "No such file").unwrap().contains("--image ubuntu"));
         assert_eq!([hint("./build", "No such file"), hint("make", "Permission denied")], [None, None]);
+    }
+
+    #[test]
+    fn a_preemption_is_reported_in_plain_words() {
+        let status = TaskStatus {
+            state: TaskState::TaskGone as i32,
+            reason: Some(Reason::ContainerPreempted as i32),
+            message: Some("for shop".to_owned()),
+            ..TaskStatus::default()
+        };
+        assert!(describe(&status, "node1", &[]).ends_with("on node1: preempted (for shop)"));
+        assert!(needs_explanation(&status));
+        assert_eq!(exit_status(&status, None, None), STATUS_RUN);
     }
 
     #[test]

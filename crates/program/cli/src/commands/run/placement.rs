@@ -2,6 +2,7 @@
 
 use anyhow::{Result, bail};
 use mesarch_proto::security::Caller;
+use mesarch_types::Role;
 
 use super::Arguments;
 use crate::commands::whoami;
@@ -22,7 +23,13 @@ impl Placement {
         let has_credential = arguments.target.masters()?.access.credential().is_some();
         let caller =
             if has_credential { whoami::caller(&arguments.target).await? } else { Caller::default() };
-        Self::of(&caller, arguments.role.as_deref(), arguments.user.as_deref())
+
+        let mut placement = Self::of(&caller, arguments.role.as_deref(), arguments.user.as_deref())?;
+        if arguments.preemptible {
+            let role = Role::from(placement.role.as_str()).preemptible();
+            placement.role = role.map_err(|error| usage(format!("--preemptible: {error}")))?.to_string();
+        }
+        Ok(placement)
     }
 
     fn of(caller: &Caller, role: Option<&str>, user: Option<&str>) -> Result<Self> {

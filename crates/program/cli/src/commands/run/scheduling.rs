@@ -187,6 +187,11 @@ impl<'a> Run<'a> {
         {
             eprint(&hint);
         }
+        if self.tasks.iter().flat_map(|task| &task.status).any(outcome::is_preempted) {
+            eprint(
+                "preempted tasks run again only with --detach; tasks of a regular role are never preempted",
+            );
+        }
         if let Some(hint) = self.tasks.iter().find_map(|task| outcome::runtime_hint(task.status.as_ref()?)) {
             eprint(hint);
         }
@@ -481,7 +486,9 @@ impl<'a> Run<'a> {
         }
 
         let is_interactive = self.arguments.task.is_interactive();
-        let kill_stops_run = is_interactive || status.reason() != Reason::AgentDraining;
+        // Only the last update tells a preemption from a stop.
+        let may_be_victim = self.arguments.is_preemptible() && status.state() == TaskState::TaskKilling;
+        let kill_stops_run = is_interactive || (status.reason() != Reason::AgentDraining && !may_be_victim);
         if is_killed && !self.has_killed_waiting_task && kill_stops_run {
             if self.wants_offers() {
                 self.arguments.report("a task was stopped, so the waiting tasks are not launched");

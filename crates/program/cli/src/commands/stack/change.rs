@@ -39,6 +39,10 @@ pub(super) struct FileFlags {
     /// Team or role that owns the stack [default: your only team, or else *]
     #[arg(long, visible_alias = "role", value_name = "TEAM")]
     team: Option<String>,
+    /// Borrow idle resources outside of the quota. Instances end when regular work needs the room, and start
+    /// again later. This cannot change after the first deploy
+    #[arg(long)]
+    preemptible: bool,
     /// Resolve the tags of the images again, and replace the instances whose digest has changed
     #[arg(long)]
     pull: bool,
@@ -108,6 +112,7 @@ impl Request {
 
         let mut definition = file.definition.clone();
         definition.pull = flags.pull;
+        definition.is_preemptible = flags.preemptible;
         definition.role = flags.team.clone().unwrap_or_default();
         let request = Self::new(file.name.clone(), Change::Deploy(definition));
         Ok(Self { consent: flags.consent.clone(), file: Some(file), ..request })

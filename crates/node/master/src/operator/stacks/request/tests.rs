@@ -879,6 +879,44 @@ fn publishing(published: u32) -> Change {
     deploy_container(|web| web.ports.push(Port { target: 3000, published, ..Port::default() }))
 }
 
+fn preemptible(change: Change) -> Change {
+    let Change::Deploy(definition) = change else { panic!("no deploy") };
+    Change::Deploy(Definition { is_preemptible: true, ..definition })
+}
+
+#[test]
+fn a_stack_stays_preemptible_or_regular() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let plain = || deploy("", Value::Null);
+    for change in [preemptible(plain()), preemptible(deploy("*", Value::Null)), plain()] {
+        cluster.expect(&admin, "a", change, "");
+        assert_eq!(cluster.0.state.stack("a").unwrap().role.as_str(), "preemptible");
+    }
+
+    cluster.expect(&admin, "b", plain(), "");
+    cluster.expect(&admin, "b", preemptible(plain()), "role: cannot change from *");
+}
+
+#[test]
+fn nothing_binds_a_preemptible_stack_to_an_agent() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    for data in [with_volume(), with_host_path()] {
+        let mut definition = definition("preemptible", data);
+        cluster.expect(&admin, "a", Change::Deploy(definition.clone()), "keeps no local data");
+        definition.services[0].is_ephemeral = true;
+        cluster.expect(&admin, "a", Change::Deploy(definition), "");
+    }
+
+    let fixed = deploy_container(|web| web.ports.push(Port { target: 80, host: 80, ..Port::default() }));
+    cluster.expect(&admin, "b", preemptible(fixed), "cannot hold the port 80");
+
+    cluster.expect(&admin, "b", preemptible(deploy_container(|_| {})), "");
+    let spec = cluster.0.state.stack("b").unwrap().target_spec("web").unwrap();
+    assert!(!spec.template.may_keep_anonymous_volumes);
+}
+
 #[test]
 fn a_plain_command_needs_the_permission_of_its_team_or_the_consent_of_an_administrator() {
     let mut cluster = Cluster::new();
