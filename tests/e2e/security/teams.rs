@@ -228,6 +228,33 @@ async fn administration() -> Result<()> {
     Ok(())
 }
 
+async fn borrowing() -> Result<()> {
+    let teams = Teams::start().await?;
+    let alice = &teams.alice;
+    administer(&teams.cluster, &["team", "add", "shop", "--limit", "cpus:0.01"]).await?;
+    let attached = ["run", "--preemptible", "true"];
+    let detached = ["run", "--preemptible", "--detach", "--name=till", "sleep", "600"];
+    teams.refused(alice, &attached, "team add TEAM --preemptible").await?;
+    teams.refused(alice, &detached, "team add TEAM --preemptible").await?;
+
+    administer(&teams.cluster, &["team", "add", "shop", "--preemptible"]).await?;
+    teams.allowed(alice, &attached).await?;
+    teams.allowed(alice, &detached).await?;
+
+    administer(&teams.cluster, &["team", "add", "shop", "--preemptible=false"]).await?;
+    wait_for("the end of the task", async || {
+        teams.allowed(alice, &["get", "tasks"]).await.ok().filter(|out| !out.contains("till"))
+    })
+    .await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_team_borrows_beyond_its_limit_only_while_it_has_the_permission() {
+    borrowing().await.unwrap();
+}
+
 async fn trust_messages() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     for (flag, expected) in [

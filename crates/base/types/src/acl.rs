@@ -13,7 +13,10 @@ use std::{
 use minicbor::{Decode, Encode};
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
-use crate::team::{ReadAccess, Rights};
+use crate::{
+    role::is_preemptible,
+    team::{ReadAccess, Rights},
+};
 
 /// The user of a task whose framework names none. Such a task runs as the user of the agent.
 const USER_DEFAULT: &str = "root";
@@ -226,7 +229,9 @@ impl Acls {
     ) -> Option<usize> {
         self.lists.get(action.list())?.iter().position(|rule| {
             let has_object = match &rule.objects {
-                Entity::Some(values) => object.is_some_and(|object| contains(values, action, object)),
+                Entity::Some(values) => {
+                    object.is_some_and(|object| contains(values, rule.allows(), action, object))
+                }
                 Entity::Any | Entity::None => true,
             };
             has_object && rule.is_about(principal)
@@ -317,12 +322,22 @@ impl Decisions {
     }
 }
 
-fn contains(values: &BTreeSet<String>, action: Action, object: &str) -> bool {
+/// Returns true if the objects of a rule include `object`. `allows` is the decision of that rule.
+fn contains(values: &BTreeSet<String>, allows: bool, action: Action, object: &str) -> bool {
+    // All other roles below `a` share its quota, so `a/%` must not open the way round it.
+    if allows && is_borrowing(action, object) {
+        return values.contains(object);
+    }
+
     let is_below = |value: &String| {
         value.strip_suffix('%').is_some_and(|prefix| prefix.ends_with('/') && object.starts_with(prefix))
     };
     // A value with `%` is the only one of its entity.
     values.contains(object) || (action.is_hierarchical() && values.first().is_some_and(is_below))
+}
+
+fn is_borrowing(action: Action, object: &str) -> bool {
+    action == Action::RegisterFramework && is_preemptible(object)
 }
 
 impl Permissions {
@@ -347,7 +362,8 @@ impl Permissions {
     fn by_rule(&self, action: Action, object: Option<&str>) -> Option<bool> {
         let list = self.lists.get(action.list())?;
         let mut exceptions = list.exceptions.iter();
-        let found = object.and_then(|object| exceptions.find(|(values, _)| contains(values, action, object)));
+        let found = object
+            .and_then(|object| exceptions.find(|(values, allows)| contains(values, *allows, action, object)));
         found.map(|(_, allows)| *allows).or(list.otherwise)
     }
 
@@ -481,6 +497,12 @@ impl fmt::Display for Denied {
         write!(f, "Not authorized: the ACL '{}' does not allow this", self.action.list())?;
         if let Some(object) = &self.object {
             write!(f, " ({}: '{}')", self.action.objects(), object.escape_debug())?;
+        }
+        if self.object.as_deref().is_some_and(|object| is_borrowing(self.action, object)) {
+            return f.write_str(
+                "; an administrator allows preemptible work with `mesarch team add TEAM --preemptible`, or \
+                 with a rule that names this role",
+            );
         }
         f.write_str(", and neither does a team of yours; an administrator can change both, and `mesarch whoami` shows your rights")
     }

@@ -32,6 +32,9 @@ pub struct Team {
     /// True if members may run tasks on the network of an agent, with which the team is then trusted.
     #[cbor(n(3), default, skip_if = "crate::cbor::is_default")]
     pub may_use_agent_network: bool,
+    /// True if members may use preemptible roles, in which the team's quota does not count.
+    #[cbor(n(4), default, skip_if = "crate::cbor::is_default")]
+    pub may_borrow: bool,
 }
 
 /// Access to the whole cluster for a user who changes nothing.
@@ -100,6 +103,7 @@ impl Team {
         let is_inside = role.is_some_and(|role| self.has_role(role));
         let names_own_role = object.is_some_and(|object| self.has_role(object));
         match action {
+            RegisterFramework if object.is_some_and(is_preemptible) => self.may_borrow && names_own_role,
             RegisterFramework | ManageStack | ViewRole | GetQuota | CreateVolume | ResizeVolume => {
                 names_own_role
             }

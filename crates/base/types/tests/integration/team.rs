@@ -11,6 +11,7 @@ fn rights(teams: &[&str]) -> Rights {
         unix_user: format!("u-{name}"),
         may_publish: false,
         may_use_agent_network: false,
+        may_borrow: false,
     };
     Rights { teams: teams.iter().map(team).collect(), read_access: None }
 }
@@ -78,6 +79,36 @@ fn teams_must_cover_all_roles_and_at_least_one() {
     assert!(
         !sees(&["shop"], &["shop", "blog"]) && !sees(&["blog"], &["shop", "blog"]) && !sees(&["shop"], &[])
     );
+}
+
+#[test]
+fn a_team_borrows_only_with_its_permission_and_in_its_roles() {
+    for may_borrow in [false, true] {
+        let mut rights = rights(&["shop"]);
+        rights.teams[0].may_borrow = may_borrow;
+        let ann = Acls::default().permissions_with(Some("ann"), rights);
+
+        let roles = ["shop/preemptible", "shop/ci/preemptible", "shop/ci", "blog/preemptible", "preemptible"];
+        let allowed = roles.map(|role| ann.allows(RegisterFramework, Some(role)));
+        assert_eq!(allowed, [may_borrow, may_borrow, true, false, false]);
+    }
+}
+
+#[test]
+fn a_pattern_of_roles_can_forbid_borrowing_but_not_allow_it() {
+    for (action, is_denial, value, role, expected) in [
+        (RegisterFramework, false, "eng/%", "eng/web", true),
+        (RegisterFramework, false, "eng/%", "eng/preemptible", false),
+        (RegisterFramework, true, "eng/%", "eng/preemptible", false),
+        (RegisterFramework, false, "eng/preemptible", "eng/preemptible", true),
+        (RegisterFramework, false, "*", "preemptible", false),
+        (ViewRole, false, "eng/%", "eng/preemptible", true),
+    ] {
+        let principals = if is_denial { Entity::None } else { Entity::Any };
+        let rule = Rule { principals, objects: Entity::Some([value.to_owned()].into()) };
+        let acls = Acls { permissive: is_denial, lists: [(action.list().to_owned(), vec![rule])].into() };
+        assert_eq!(acls.permissions_of(Some("ann")).allows(action, Some(role)), expected, "{value}: {role}");
+    }
 }
 
 #[test]

@@ -225,6 +225,10 @@ fn choose<'a>(
     supply: &mut Supply<'a>,
     may_launch: bool,
 ) -> Result<Choice<'a>, WaitReason> {
+    if view.context.state.security().forbids_borrowing(&view.context.stack.role) {
+        return Err(WaitReason::NoPermission);
+    }
+
     let target = request.target;
     let template = &target.spec.template;
     check_other_writers(view, request)?;

@@ -4,7 +4,7 @@ use mesarch_proto::{mesos::v1::TaskStatus, stack as pb};
 use mesarch_services_core::{compile, explain, framework_spec, plan_for};
 use mesarch_state::{
     Command, Outcome, Viewer,
-    command::{RecordUpdates, SetQuota, StackChange, StatusUpdate},
+    command::{RecordUpdates, SecurityChange, SetQuota, StackChange, StatusUpdate},
     model::{
         Task,
         stack::{Phase, Revision, SlotId, WaitReason},
@@ -160,4 +160,23 @@ fn a_plan_names_the_victims_that_its_caller_may_see_and_counts_the_others() {
     assert_eq!(warnings(&Permissions::default()), ["would preempt 2 tasks that you may not see"]);
     let text = warnings(&Permissions::all()).concat();
     assert_eq!(text.matches("batch_work.").count(), 2, "{text}");
+}
+
+#[test]
+fn a_team_that_loses_its_permission_keeps_only_its_regular_instances() {
+    let permit = |may_borrow| Command::Secure(SecurityChange::SetBorrowing(SHOP.into(), may_borrow));
+    let mut cluster = Cluster::new(1);
+    cluster.apply(Command::Secure(SecurityChange::AddTeam { name: SHOP.into(), unix_user: None }));
+    cluster.apply(permit(true));
+    create(&mut cluster, "regular", &[web("v1")]);
+    borrow(&mut cluster, SHOP, service("work", "v1", 1));
+    cluster.run(60);
+
+    cluster.apply(permit(false));
+    assert!(cluster.run(60).is_empty());
+    assert_eq!(cluster.waits("work"), [WaitReason::NoPermission]);
+    assert_eq!(cluster.state().tasks().filter(|task| task.kill.is_none()).count(), 3);
+
+    cluster.apply(permit(true));
+    assert_eq!(cluster.run(0), ["0 +work.1 v1"]);
 }

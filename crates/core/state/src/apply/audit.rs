@@ -401,9 +401,9 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         SecurityChange::AddInheritingTeam { name, .. } => {
             Description::new("add_inheriting_team", name, team(name))
         }
-        SecurityChange::SetPublishing(name, _) | SecurityChange::SetAgentNetwork(name, _) => {
-            Description::new("change_team", name, team(name))
-        }
+        SecurityChange::SetPublishing(name, _)
+        | SecurityChange::SetAgentNetwork(name, _)
+        | SecurityChange::SetBorrowing(name, _) => Description::new("change_team", name, team(name)),
         SecurityChange::RemoveTeam(name) => Description::new("remove_team", name, team(name)),
         SecurityChange::SetMember { user: name, is_member, .. } => {
             Description::new(if *is_member { "join_team" } else { "leave_team" }, name, user(name))
@@ -448,7 +448,8 @@ fn describe_team(security: &Security, name: &str) -> String {
     let Some(team) = security.teams.get(name) else { return NONE.to_owned() };
     let publishing = if team.may_publish { ", may publish" } else { "" };
     let network = if team.may_use_agent_network { ", may use the agent's network" } else { "" };
-    format!("Unix user {}{publishing}{network}", team.unix_user)
+    let borrowing = if team.may_borrow { ", may borrow" } else { "" };
+    format!("Unix user {}{publishing}{network}{borrowing}", team.unix_user)
 }
 
 fn describe_join_token(security: &Security, id: &str) -> String {

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use imbl::Vector;
 use mesarch_types::{
-    AgentId, Millis, Resource,
+    AgentId, Millis, Resource, Role,
     acl::Acls,
     team::{Team, unix_users_for},
 };
 
 use crate::{
     apply_context::ApplyContext,
-    command::SecurityChange,
+    command::{RequestKill, SecurityChange},
     model::{
         AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
         NodeIdStatus, REMOVED_NAMES_MAX, Revocation, SECRETS_MAX, Security, StoredJoinToken, StoredSecret,
@@ -36,6 +36,8 @@ impl ApplyContext<'_> {
             if let SecurityChange::RemoveUser(name) = &change { Some(name.clone()) } else { None };
         let removed_team =
             if let SecurityChange::RemoveTeam(name) = &change { Some(name.clone()) } else { None };
+        let former_borrower =
+            if let SecurityChange::SetBorrowing(name, false) = &change { Some(name.clone()) } else { None };
 
         if let Err(error) = self.change_security(&mut security, change) {
             return Outcome::Denied(error.into());
@@ -48,7 +50,28 @@ impl ApplyContext<'_> {
         if let Some(name) = &removed_team {
             self.remove_stacks_of_team(name);
         }
+        if let Some(name) = &former_borrower {
+            self.end_borrowing(name);
+        }
         Outcome::Done
+    }
+
+    /// Kills the preemptible tasks and executors of a team. They would otherwise exceed its quota for ever.
+    fn end_borrowing(&mut self, team: &str) {
+        let is_borrower = |role: &Role| role.is_preemptible() && role.top_level() == team;
+        let before = self.state.clone();
+
+        // These requests fail only for work that no longer exists.
+        for task in before.tasks().filter(|task| is_borrower(&task.role) && task.kill.is_none()) {
+            let framework = task.framework.clone();
+            let task = task.spec.id.clone();
+            let _ = self.request_kill(RequestKill { framework, task, agent: None, policy: None });
+        }
+        for (key, executor) in &before.executors {
+            if is_borrower(&executor.role) {
+                let _ = self.request_shutdown(key.clone());
+            }
+        }
     }
 
     fn change_security(&self, security: &mut Security, change: SecurityChange) -> Result<(), SecurityError> {
@@ -101,6 +124,10 @@ impl ApplyContext<'_> {
             SecurityChange::SetAgentNetwork(name, is_allowed) => {
                 let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
                 Arc::make_mut(team).may_use_agent_network = is_allowed;
+            }
+            SecurityChange::SetBorrowing(name, may_borrow) => {
+                let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
+                Arc::make_mut(team).may_borrow = may_borrow;
             }
             SecurityChange::SetPublishing(name, may_publish) => {
                 let team = security.teams.get_mut(&name).ok_or(SecurityError::Unknown("team", name))?;
@@ -336,7 +363,13 @@ impl Security {
 
         self.teams.insert(
             name.clone(),
-            Arc::new(Team { name, unix_user, may_publish: false, may_use_agent_network: false }),
+            Arc::new(Team {
+                name,
+                unix_user,
+                may_publish: false,
+                may_use_agent_network: false,
+                may_borrow: false,
+            }),
         );
         check_count("teams", self.teams.len(), TEAMS_MAX)
     }

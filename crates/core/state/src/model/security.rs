@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use imbl::{OrdMap, Vector};
 use mesarch_types::{
-    AgentId, Millis, WallMillis,
+    AgentId, Millis, Role, WallMillis,
     acl::{Acls, Permissions},
     cbor,
     issuer::{Issuer, Rule, is_user_of_issuer},
@@ -349,6 +349,11 @@ impl Security {
     /// Returns true if a present or a removed team has this name.
     pub fn is_or_was_team(&self, name: &str) -> bool {
         self.teams.contains_key(name) || self.removed_teams.iter().any(|team| team.name == name)
+    }
+
+    /// Returns true for a preemptible role of a team that may not borrow.
+    pub fn forbids_borrowing(&self, role: &Role) -> bool {
+        role.is_preemptible() && self.teams.get(role.top_level()).is_some_and(|team| !team.may_borrow)
     }
 
     /// Returns the team to which a secret belongs.

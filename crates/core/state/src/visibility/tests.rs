@@ -132,6 +132,7 @@ fn a_team_sees_its_role_whatever_the_unix_user() {
             unix_user: "user".to_owned(),
             may_publish: false,
             may_use_agent_network: false,
+            may_borrow: false,
         }];
         content(
             &Viewer(&Acls::default().permissions_with(None, Rights { teams, read_access: None }))

@@ -19,6 +19,7 @@ impl Operator<'_> {
         unix_user: Option<String>,
         may_publish: Option<bool>,
         may_use_agent_network: Option<bool>,
+        may_borrow: Option<bool>,
         inherits_removed_team: bool,
     ) -> Result<pb::Team, ApiError> {
         self.require_admin_and_get_ca()?;
@@ -38,6 +39,9 @@ impl Operator<'_> {
         }
         if let Some(is_allowed) = may_use_agent_network {
             self.commit_security_change(SecurityChange::SetAgentNetwork(name.clone(), is_allowed)).await?;
+        }
+        if let Some(may_borrow) = may_borrow {
+            self.commit_security_change(SecurityChange::SetBorrowing(name.clone(), may_borrow)).await?;
         }
 
         let removed = || ApiError::Conflict("another request has removed the team meanwhile".to_owned());
@@ -87,6 +91,7 @@ fn describe(security: &Security, only: Option<&str>) -> Vec<pb::Team> {
             unix_user: team.unix_user.clone(),
             may_publish: Some(team.may_publish),
             may_use_agent_network: Some(team.may_use_agent_network),
+            may_borrow: Some(team.may_borrow),
             members: members.iter().map(|name| (*name).to_owned()).collect(),
             warnings: team.conflicts(&acls, members, is_outsider),
             inherits: false,

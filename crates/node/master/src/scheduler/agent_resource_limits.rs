@@ -149,6 +149,7 @@ mod tests {
             unix_user: String::new(),
             may_publish: false,
             may_use_agent_network: false,
+            may_borrow: false,
         };
         let check = |teams: usize, count, label_bytes| {
             let rights = Rights { teams: (0..teams).map(team).collect(), read_access: None };

@@ -71,6 +71,10 @@ pub(crate) enum Forbidden {
          which trusts the team with all ports on that network"
     )]
     AgentNetwork(String),
+    #[error(
+        "Not authorized: the team {0} may not borrow; an administrator allows it with `mesarch team add {0} --preemptible`"
+    )]
+    Borrowing(String),
     #[error("external_links: there is no service {0}, or you may not change its stack")]
     Link(String),
     #[error("Not authorized: external networks need the permission manage_stacks for {0}")]
@@ -217,9 +221,13 @@ pub(crate) fn check_work_of_teams(
     }
     let roles: BTreeSet<_> = roles_of_work(state, framework).collect();
     let is_of_team = |role: &&str| role.split('/').next().is_some_and(|team| teams.contains_key(team));
+    // A member whose team may no longer borrow must get back to its regular tasks. The others are killed.
+    let is_own_borrowing =
+        |role: &str| Role::from(role).is_preemptible() && permissions.rights().team_with(role).is_some();
     roles
         .into_iter()
         .filter(is_of_team)
+        .filter(|role| !is_own_borrowing(role))
         .try_for_each(|role| permissions.check(Action::RegisterFramework, Some(role)))
 }
 

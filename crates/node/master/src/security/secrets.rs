@@ -206,6 +206,7 @@ mod tests {
                 unix_user: "7".to_owned(),
                 may_publish: false,
                 may_use_agent_network: false,
+                may_borrow: false,
             };
             security.teams.insert(name.to_owned(), Arc::new(team));
         }

@@ -28,9 +28,13 @@ pub(crate) fn check_may_manage(
     role: &Role,
     run_creator: Option<&str>,
 ) -> Result<(), Denied> {
+    // The creator can still stop a run after its team has lost the permission to borrow.
+    let team = permissions.rights().team_with(role.as_str());
+    let has_lost_role = role.is_preemptible() && team.is_some_and(|team| !team.may_borrow);
+
     match run_creator {
         None => permissions.check(Action::ManageStack, Some(role.as_str())),
-        Some(creator) if creator == caller => {
+        Some(creator) if creator == caller && !has_lost_role => {
             permissions.check(Action::RegisterFramework, Some(role.as_str()))
         }
         Some(creator) => permissions.check_in(Action::TeardownFramework, Some(creator), [role.as_str()]),
@@ -52,6 +56,11 @@ pub(crate) fn check_stack_change(
     ) {
         return Ok(());
     }
+    // Also for administrators, because the scheduler would start nothing.
+    if state.security().forbids_borrowing(owner.0) {
+        return Err(Forbidden::Borrowing(owner.0.top_level().to_owned()));
+    }
+
     let check = |template: &Template| check_template(permissions, state, stack_name, owner, template);
     let new = change.revision();
     Forbidden::check_all(new.iter().flat_map(|revision| &revision.services).map(|(name, spec)| {

@@ -205,6 +205,7 @@ async fn rights_of(target: &Target, user: &User) -> Result<Rights> {
             .map(|team| Team {
                 may_publish: team.may_publish(),
                 may_use_agent_network: team.may_use_agent_network(),
+                may_borrow: team.may_borrow(),
                 name: team.name,
                 unix_user: team.unix_user,
             })

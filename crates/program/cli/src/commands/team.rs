@@ -20,6 +20,7 @@ Examples:
   mesarch team join shop bob                  adds an existing user
   mesarch team add shop --publish             lets its stacks publish ports
   mesarch team add shop --agent-network       lets it run commands without Docker
+  mesarch team add shop --preemptible         lets it borrow idle resources beyond its limit
   mesarch team list
 
 Members run, see, read, enter and stop everything in the role with the name of the team, and in the roles below it. They manage
@@ -59,6 +60,10 @@ enum Action {
         /// --agent-network=false takes that back for later launches and deploys
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
         agent_network: Option<bool>,
+        /// Lets members run preemptible work, which borrows idle resources and counts in no quota;
+        /// --preemptible=false takes that back, and kills this work
+        #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_possible_values = true, value_name = "BOOL")]
+        preemptible: Option<bool>,
         /// Allow the name or the Unix user of a removed team, whose volumes, ended tasks and sandboxes the
         /// new one gets
         #[arg(long)]
@@ -102,7 +107,17 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn execute(target: &Target, action: Action) -> Result<()> {
     match action {
-        Action::Add { name, limit, guarantee, unix_user, publish, agent_network, inherit, confirmation } => {
+        Action::Add {
+            name,
+            limit,
+            guarantee,
+            unix_user,
+            publish,
+            agent_network,
+            preemptible,
+            inherit,
+            confirmation,
+        } => {
             let limits = amounts("--limit", limit.as_deref())?;
             let guarantees = amounts("--guarantee", guarantee.as_deref())?;
             confirm_adoption(target, &name, &confirmation).await?;
@@ -112,6 +127,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 unix_user: unix_user.unwrap_or_default(),
                 may_publish: publish,
                 may_use_agent_network: agent_network,
+                may_borrow: preemptible,
                 inherits: inherit,
                 ..Team::default()
             };
@@ -168,6 +184,11 @@ async fn add(target: &Target, team: Team, limits: Vec<Quantity>, guarantees: Vec
         )),
         None => {}
     }
+    if team.may_borrow == Some(false) {
+        eprint(&format!(
+            "{name} may not borrow; its preemptible tasks are killed, and no further ones start"
+        ));
+    }
 
     if !limits.is_empty() || !guarantees.is_empty() {
         super::quota::warn_of_unknown(target, &limits).await;
@@ -220,8 +241,10 @@ async fn list(target: &Target, output: Output) -> Result<()> {
         };
         json!({
             "name": team.name, "unix_user": team.unix_user, "limit": limit, "publish": team.may_publish(),
-            "agent_network": team.may_use_agent_network(), "members": members, "warnings": team.warnings,
+            "agent_network": team.may_use_agent_network(), "preemptible": team.may_borrow(),
+            "members": members, "warnings": team.warnings,
         })
     });
-    print(&listing(output, &["name", "unix_user", "limit", "publish", "agent_network", "members"], rows)?)
+    let columns = ["name", "unix_user", "limit", "publish", "agent_network", "preemptible", "members"];
+    print(&listing(output, &columns, rows)?)
 }

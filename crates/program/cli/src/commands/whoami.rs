@@ -38,7 +38,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
                 .map(|team| {
                     json!({
                         "name": team.name, "unix_user": team.unix_user, "publish": team.may_publish(),
-                        "agent_network": team.may_use_agent_network(),
+                        "agent_network": team.may_use_agent_network(), "preemptible": team.may_borrow(),
                     })
                 })
                 .collect();
@@ -83,6 +83,9 @@ fn describe(caller: &Caller) -> Vec<String> {
         ));
         if team.may_use_agent_network() {
             lines.push("        its tasks may use the agent's network, as plain commands do".to_owned());
+        }
+        if team.may_borrow() {
+            lines.push("        it may borrow idle resources with --preemptible".to_owned());
         }
         if team.may_publish() {
             lines.push("        its stacks may publish ports, and have labels for Traefik".to_owned());

@@ -46,7 +46,7 @@ pub(super) const TARGETS: &[Target] = &[
             (
                 "acl.rs",
                 "is_hierarchical is_diagnosis permissions_with is_about of contains all by_rule allows allows_in allows_all check check_in \
-             hides_variables at_agent extends only_diagnosis effective_user",
+             hides_variables at_agent extends only_diagnosis effective_user is_borrowing",
             ),
             ("team.rs", "is_team_name team_user_id team_of_secret has_role allows"),
         ],

@@ -204,8 +204,13 @@ fn the_owner_and_users_who_may_tear_down_can_stop_a_task() {
 
 #[test]
 fn members_of_a_team_can_tear_down_its_frameworks() {
-    let team =
-        Team { name: "web".into(), unix_user: "u".into(), may_publish: false, may_use_agent_network: false };
+    let team = Team {
+        name: "web".into(),
+        unix_user: "u".into(),
+        may_publish: false,
+        may_use_agent_network: false,
+        may_borrow: false,
+    };
     let rights = Rights { teams: vec![team], read_access: None };
     for (role, may_tear_down) in [("web", true), ("batch", false)] {
         let mut cluster = Cluster::new();

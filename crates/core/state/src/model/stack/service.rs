@@ -646,6 +646,9 @@ pub enum WaitReason {
     #[error("the descriptions of the team's tasks have reached their size limit")]
     #[n(20)]
     TeamShare,
+    #[error("the team may not borrow; an administrator allows it with `mesarch team add TEAM --preemptible`")]
+    #[n(40)]
+    NoPermission,
     #[error("waits five minutes, because twice in a row its agent fell silent within a minute of its start")]
     #[n(26)]
     Stalls,
@@ -685,6 +688,7 @@ impl WaitReason {
             | Self::Resources
             | Self::Ports
             | Self::Quota
+            | Self::NoPermission
             | Self::TeamShare => false,
         }
     }
@@ -719,6 +723,7 @@ impl WaitReason {
             | Self::Resources
             | Self::Ports
             | Self::Quota
+            | Self::NoPermission
             | Self::TeamShare => true,
         }
     }
@@ -753,6 +758,7 @@ impl WaitReason {
             | Self::Resources
             | Self::Ports
             | Self::Quota
+            | Self::NoPermission
             | Self::TeamShare => true,
         }
     }
@@ -789,6 +795,7 @@ impl WaitReason {
             Self::TeamShare => 25,
             Self::Stalls => 26,
             Self::Consent => 27,
+            Self::NoPermission => 28,
         }
     }
 }

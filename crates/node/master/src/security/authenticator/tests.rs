@@ -373,6 +373,7 @@ async fn a_changed_team_replaces_the_cached_permissions_of_its_members() {
             unix_user: "www".into(),
             may_publish,
             may_use_agent_network: false,
+            may_borrow: false,
         };
         master.change(|security| drop(security.teams.insert("shop".into(), Arc::new(team))));
         assert_eq!(master.login(&ann).await.unwrap().permissions.rights().teams[0].may_publish, may_publish);

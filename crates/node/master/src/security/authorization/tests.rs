@@ -390,6 +390,7 @@ fn member(permissive: bool) -> Caller {
         unix_user: "www".to_owned(),
         may_publish: false,
         may_use_agent_network: false,
+        may_borrow: false,
     }];
     ann(&Acls { permissive, ..Acls::default() }
         .permissions_with(Some("ann"), Rights { teams, read_access: None }))
@@ -476,6 +477,21 @@ fn work_in_the_role_of_a_team_needs_the_permission_for_that_role() {
         let known = world.state.framework(&id).unwrap();
         needs(grants, |permissions| check_work_of_teams(permissions, &world.state, known));
     }
+}
+
+#[test]
+fn a_member_who_may_not_borrow_subscribes_again_only_without_that_role() {
+    let mut world = World::new();
+    let id = world.subscribe(framework(Some("ann"), &["shop/preemptible"]));
+    world.task_with_update(&id, "status".into());
+    world.apply(Command::Secure(SecurityChange::AddTeam { name: "shop".into(), unix_user: None }));
+    let known = world.state.framework(&id).unwrap();
+
+    let caller = member(false);
+    let refusal = check_framework(&caller.permissions, &known.spec).unwrap_err();
+    assert!(refusal.to_string().contains("--preemptible"), "{refusal}");
+    assert_eq!(check_work_of_teams(&caller.permissions, &world.state, known), Ok(()));
+    assert!(check_work_of_teams(&Permissions::default(), &world.state, known).is_err());
 }
 
 #[test]

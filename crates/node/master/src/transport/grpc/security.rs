@@ -196,6 +196,7 @@ impl Security for Service {
             unix_user: team.unix_user,
             may_publish: Some(team.may_publish),
             may_use_agent_network: Some(team.may_use_agent_network),
+            may_borrow: Some(team.may_borrow),
             ..pb::Team::default()
         });
 
@@ -214,7 +215,14 @@ impl Security for Service {
         self.operate(request, async |operator, team| {
             let unix_user = Some(team.unix_user).filter(|user| !user.is_empty());
             operator
-                .add_team(team.name, unix_user, team.may_publish, team.may_use_agent_network, team.inherits)
+                .add_team(
+                    team.name,
+                    unix_user,
+                    team.may_publish,
+                    team.may_use_agent_network,
+                    team.may_borrow,
+                    team.inherits,
+                )
                 .await
         })
         .await

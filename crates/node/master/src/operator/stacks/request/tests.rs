@@ -885,6 +885,24 @@ fn preemptible(change: Change) -> Change {
 }
 
 #[test]
+fn without_the_permission_to_borrow_a_stack_can_only_stop() {
+    let permit = |may_borrow| Command::Secure(SecurityChange::SetBorrowing("shop".into(), may_borrow));
+    let borrower = || preemptible(deploy("shop", Value::Null));
+    let mut cluster = Cluster::new();
+    cluster.0.apply(permit(true));
+    cluster.expect(&cluster.user(&["shop"], &[]), "a", borrower(), "");
+
+    cluster.0.apply(permit(false));
+    let alice = cluster.user(&["shop"], &[]);
+    for caller in [&alice, &Permissions::all()] {
+        cluster.expect(caller, "b", borrower(), "--preemptible");
+        cluster.expect(caller, "a", Change::Start("web".into()), "team add shop --preemptible");
+    }
+    cluster.expect(&alice, "a", Change::Stop("web".into()), "");
+    assert_eq!(check_may_manage(&alice, "user", &"shop/preemptible".into(), Some("user")), Ok(()));
+}
+
+#[test]
 fn a_stack_stays_preemptible_or_regular() {
     let mut cluster = Cluster::new();
     let admin = Permissions::all();
