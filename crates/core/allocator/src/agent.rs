@@ -325,7 +325,9 @@ impl Allocator {
     fn replace_view(&mut self, agent_ix: AgentIx, view: AgentView) {
         let agent = &mut self.agents.slots[agent_ix];
         agent.hot = hot_fields_of(&view, &self.config);
+        self.quotas.exempt_replaced(&mut self.kinds, agent, -1);
         let old = agent.view.replace(Box::new(view));
+        self.quotas.exempt_replaced(&mut self.kinds, agent, 1);
         let Some(new) = &agent.view else { return };
 
         let old = old.as_deref();
@@ -377,6 +379,7 @@ impl Allocator {
         if let Some(agent) = self.agents.forget(agent_ix) {
             self.kinds.subtract_total(&agent.cold.total_amounts);
             self.quotas.book_reservations(&mut self.kinds, &agent.total.resources, -1);
+            self.quotas.exempt_replaced(&mut self.kinds, &agent, -1);
             self.inverse.forget(agent_ix);
             self.tree.mark_all_stale();
         }

@@ -3,7 +3,7 @@
 //!
 //! Quota belongs to top-level roles and applies to their whole subtree. The consumption of a role is the sum
 //! of everything reserved for its subtree, held or not, and the unreserved, non-revocable resources that the
-//! subtree holds. While no role has quota, nothing is counted.
+//! subtree holds, except those of replaced instances. While no role has quota, nothing is counted.
 
 use mesarch_types::{Quantities, Quota, Resource, Resources, Role, Scalar};
 use smallvec::SmallVec;
@@ -250,6 +250,17 @@ impl Quotas {
         self.loosened = true;
     }
 
+    /// Takes the replaced instances of an agent out of the consumption (`sign` 1), or puts them back (−1).
+    pub(crate) fn exempt_replaced(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
+        for (role, amounts) in agent.view.iter().flat_map(|view| &view.replaced) {
+            let Some(quota) = self.of_role(role) else { continue };
+            for (kind, amount) in numbered_amounts(kinds, amounts) {
+                self.consume(quota, kind, amount.wrapping_mul(-sign));
+            }
+            self.loosened = true;
+        }
+    }
+
     /// Returns the consumption of a role with quota.
     pub(crate) fn consumed(&self, role: &Role, kinds: &ResourceKinds) -> Option<Quantities> {
         let quota = &self.slots[self.by_role.get(role.as_str())?];
@@ -372,6 +383,7 @@ impl Allocator {
 
         for (_, agent) in self.agents.slots.iter() {
             quotas.book_reservations(kinds, agent.total(), 1);
+            quotas.exempt_replaced(kinds, agent, 1);
             if agent.is_offerable(self.whitelist.as_ref()) {
                 quotas.count_free(kinds, agent, 1);
             }

@@ -4,6 +4,8 @@
 //! or its descendants, whether they are in use or not, and of the unreserved, non-revocable scalars that
 //! frameworks in these roles hold. The state tracks consumption only for roles with a quota, so that clusters
 //! without quotas have no cost.
+//!
+//! Replaced instances on silent agents are left out; see `apply/stack/replaced.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -148,6 +150,12 @@ fn add_agent(consumed: &mut Consumption, agent: &Agent, scope: HoldingScope) {
     for ((_, role), held) in agent.ledger.used().iter().chain(offered) {
         add(consumed, role.top_level(), &counted(held));
     }
+    for (role, amounts) in agent.replaced.values() {
+        if let Some(sum) = consumed.get_mut(role.top_level()) {
+            *sum = sum.saturating_sub(amounts);
+        }
+    }
+
     let total = agent.total();
     let reserved = |resource: &Resource| resource.reserved_role().map(|role| Role::from(role.top_level()));
     for top in total.iter_counted().filter_map(|(resource, _)| reserved(resource)).collect::<BTreeSet<Role>>()

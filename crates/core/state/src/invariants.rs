@@ -220,6 +220,16 @@ fn check_allocation_settings(state: &State) -> Result<(), Violation> {
         let own = quota.role() == role && !quota.is_none();
         require(own, "a quota is not empty and has the role of its key", role)?;
     }
+    for agent in state.agents() {
+        for key in agent.replaced.keys() {
+            let is_live = state.tasks.get(key).is_some_and(|task| !task.state.is_terminal());
+            require(
+                is_live && agent.silence.is_some(),
+                "a replaced instance is live on a silent agent",
+                key,
+            )?;
+        }
+    }
     let known = allocation_settings.framework_priorities.keys().find(|id| state.framework(id).is_none());
     require(known.is_none(), "a framework with a priority is in the table", known)?;
     state.agents().filter_map(|agent| Some((agent, agent.converted.as_ref()?))).try_for_each(

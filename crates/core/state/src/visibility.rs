@@ -188,6 +188,7 @@ impl Viewer<'_> {
     pub fn agent(self, agent: &Agent) -> Agent {
         let mut copy = agent.clone();
         (copy.tasks, copy.executors, copy.offers, copy.operations) = Default::default();
+        copy.replaced.retain(|_, (role, _)| self.sees_role(role));
         let visible =
             |all: &Resources| all.filter(|it| it.reserved_role().is_none_or(|role| self.sees_role(role)));
         let total = visible(&agent.spec.total);

@@ -80,6 +80,29 @@ fn rule_4_instances_do_not_count_on_the_same_quota() {
 }
 
 #[test]
+fn rule_11_a_replaced_instance_passes_its_quota_to_its_successor() {
+    let cpus = |cluster: &Cluster| cluster.state().consumed(&SHOP.into()).unwrap().get("cpus").to_f64();
+    let mut cluster = with_quota(2, "cpus:4");
+    cluster.deploy(&[stopping_first("web", 1, 3.0, 0)]).run(60);
+    let agent = cluster.task("web.1").agent;
+
+    cluster.silence(&agent, false).run(4);
+    assert_eq!(cpus(&cluster), 3.0, "other work must not take the quota first");
+    assert_eq!(cluster.run(2), ["1 +web.1 v1"]);
+    assert_eq!(cpus(&cluster), 3.0);
+    assert_eq!(cluster.state().agent(&agent).unwrap().view().replaced.len(), 1);
+
+    let mut lost = cluster.clone();
+    lost.lose(&agent);
+    assert_eq!(cpus(&lost), 3.0);
+
+    cluster.attach(&agent, cluster.inventory(&agent));
+    assert_eq!(cpus(&cluster), 6.0);
+    assert_eq!(cluster.run(60).len(), 1, "the surplus is retired");
+    assert_eq!(cpus(&cluster), 3.0);
+}
+
+#[test]
 fn rule_16_instances_do_not_count_on_the_same_spare_agent() {
     let mut cluster = Cluster::new(2);
     cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..stopping_first("a", 2, 1.0, 8000) }]).run(60);

@@ -251,6 +251,7 @@ impl ApplyContext<'_> {
             pending_shutdowns: OrdSet::new(),
             must_send_inventory: false,
             silence: None,
+            replaced: Default::default(),
             events: Vec::new(),
             recorded_conditions: 0,
             answers_since: self.at.now,

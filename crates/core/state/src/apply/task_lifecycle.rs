@@ -114,6 +114,7 @@ impl ApplyContext<'_> {
 
         if let Some(resources) = held_by(&task) {
             let holder: Holder = (task.framework.clone(), task.role.clone());
+            self.unmark_replaced(&task.agent, key);
             self.release(LedgerKind::Used, &task.agent, &holder, &resources, Released::Freed);
         }
         if !task.reported {
@@ -148,6 +149,7 @@ impl ApplyContext<'_> {
         if newest.is_terminal()
             && let Some(resources) = held
         {
+            self.unmark_replaced(&agent, key);
             self.release(LedgerKind::Used, &agent, &holder, &resources, Released::Freed);
         }
         true

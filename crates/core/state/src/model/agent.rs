@@ -1,12 +1,15 @@
 //! Agents: attached, detached, unreachable and gone.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use imbl::{OrdMap, OrdSet};
 use mesarch_proto::fields;
 use mesarch_types::{
     AgentCapability, AgentId, Conversion, ConversionError, Epoch, ExecutorId, FrameworkId, LaunchId, Millis,
-    OfferId, Resource, ResourceVersion, TaskId, UpdateUuid, WallMillis, cbor,
+    OfferId, Quantities, Resource, ResourceVersion, Role, TaskId, UpdateUuid, WallMillis, cbor,
     digest::SetHash,
     resource::Resources,
     view::{AgentView, Unavailability},
@@ -125,6 +128,10 @@ pub struct Agent {
     /// Cluster time of the end of the last silence, or else of the registration.
     #[n(22)]
     pub answers_since: Millis,
+    /// The live instances whose slots have left this agent during its present silence, each with the quota
+    /// that it no longer uses.
+    #[cbor(n(23), default, skip_if = "cbor::is_default")]
+    pub(crate) replaced: BTreeMap<TaskKey, (Role, Quantities)>,
 }
 
 /// The fault domain of an agent, borrowed from its description.
@@ -407,6 +414,7 @@ impl Agent {
             hostname: self.spec.hostname.clone(),
             attributes: self.spec.attributes.clone(),
             total: self.total(),
+            replaced: self.replaced.values().cloned().collect(),
             capabilities: self.spec.capabilities,
             active: self.accepts_tasks(),
             region,

@@ -95,7 +95,11 @@ impl ApplyContext<'_> {
 
     /// Updates the instances on an agent that has become silent, or answers again.
     pub(crate) fn follow_silence(&mut self, agent: &AgentId) {
+        let answers = self.state.agent(agent).is_some_and(|agent| agent.silence.is_none());
         for key in self.task_ids_on(agent) {
+            if answers {
+                self.unmark_replaced(agent, &key);
+            }
             if self.state.stack_of(&key.0).is_some() {
                 self.follow_task(&key);
             }

@@ -11,6 +11,7 @@ mod limits;
 mod one_off;
 mod places;
 mod runs;
+mod replaced;
 mod stalls;
 mod step;
 mod volumes;
