@@ -259,6 +259,8 @@ async fn resources_and_input() -> Result<()> {
     let tasks = shell.json("get tasks --all").await?;
     let expected = json!({ "cpus": 0.1, "mem": 1536.0, "disk": 512.0, "gpus": 1.0 });
     ensure!(tasks[0]["resources"] == expected && tasks[1]["resources"] == expected, "{tasks}");
+    // The only agent has GPUs.
+    shell.out("run true").await?;
 
     let input = cluster.dir().join("input");
     std::fs::write(&input, "b\na\n")?;

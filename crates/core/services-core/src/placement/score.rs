@@ -4,7 +4,7 @@ use mesarch_state::model::{Agent, stack::Slot};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
-    agents::filter::drawback,
+    agents::filter::{drawback, has_gpus},
     context::{ServiceView, Target},
     spread::{Crowding, Spread},
 };
@@ -28,12 +28,13 @@ struct Score {
     shuffled: Option<u64>,
     /// A job gives up its spread to spare borrowers. A service does not, because it must survive a failure.
     preempts_for_job: bool,
+    /// GPUs are useless without free CPUs and memory beside them. An instance on its reservation takes none.
+    blocks_gpus: bool,
     crowding: Crowding,
     preempts: bool,
     /// An instance stays on its reservation, but does not take the one that is meant for another service.
     leaves_reservation: bool,
     lacks_offer: bool,
-    has_gpus: bool,
     /// The logarithm of the number of all tasks.
     load: Option<u32>,
     is_offered_to_others: bool,
@@ -80,11 +81,11 @@ pub(super) fn rank<'a>(
                 && last_image.is_some_and(|last| last.agent != agent.id),
             shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
             preempts_for_job: view.spec.job.is_some() && preempts(agent),
+            blocks_gpus: has_gpus(agent) && !has_reservation,
             crowding: spread.crowding(agent),
             preempts: preempts(agent),
             leaves_reservation: !has_reservation,
             lacks_offer: !has_offer(agent),
-            has_gpus: agent.spec.total.size_of("gpus").0 > 0,
             load: agent.tasks.len().checked_ilog2(),
             is_offered_to_others: !agent.offers.is_empty(),
             tie_breaker: hash(seed),

@@ -169,6 +169,9 @@ async fn with_signals(work: impl AsyncFnOnce(oneshot::Receiver<Signal>) -> Resul
     }
 }
 
+/// The capability without which a framework gets no offers of agents with GPUs.
+const GPU_CAPABILITY: Capability = Capability { r#type: Some(capability::Type::GpuResources as i32) };
+
 /// Name of the framework of a run whose tasks have this name.
 pub(super) fn framework_name(task_name: &str) -> String {
     format!("run/{task_name}")
@@ -210,9 +213,9 @@ impl Arguments {
 
     fn framework_info(&self, placement: &Placement) -> FrameworkInfo {
         let mut defaults = framework(&framework_name(self.task.name()));
-        // Agents with GPUs are kept for the frameworks that ask for them.
+        // Other runs add the capability when they have waited for agents without GPUs.
         if self.task.gpus.is_some() {
-            defaults.capabilities.push(Capability { r#type: Some(capability::Type::GpuResources as i32) });
+            defaults.capabilities.push(GPU_CAPABILITY);
         }
 
         let minimum = self.task.amounts().into_iter().map(|(name, value)| (name, value::Scalar { value }));

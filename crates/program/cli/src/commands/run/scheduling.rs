@@ -17,7 +17,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Arguments, Placement, outcome, session, waiting};
+use super::{Arguments, GPU_CAPABILITY, Placement, outcome, session, waiting};
 use crate::commands::exec::RemoteCommand;
 use crate::duration::Span;
 use crate::exit_status::{causes, status_of_signal};
@@ -27,6 +27,10 @@ use crate::task_output::{Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
 
 /// Filter duration for declined offers, which are too small or no longer needed.
 const REFUSE: Duration = Duration::from_secs(1);
+/// Time for which tasks that need no GPUs wait for agents without GPUs.
+const GPU_AGENTS_AFTER: Duration = Duration::from_secs(2);
+/// Timeout for the request for the other agents. Signals are not handled meanwhile.
+const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the final TEARDOWN.
 const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time to subscribe before a message is printed.
@@ -87,6 +91,8 @@ pub(super) struct Run<'a> {
     tasks: Vec<Task>,
     /// Deadline for all launches.
     deadline: Option<Instant>,
+    /// The end of [`GPU_AGENTS_AFTER`]; `None` if the run gets offers of agents with GPUs.
+    gpu_agents_at: Option<Instant>,
     interrupted: Option<Signal>,
     /// True after another command has stopped a task or the run. The waiting tasks are then not launched.
     is_stopped: bool,
@@ -132,6 +138,11 @@ impl<'a> Run<'a> {
             needs_own_network: placement.needs_own_network,
             tasks,
             deadline,
+            gpu_agents_at: if arguments.task.gpus.is_some() {
+                None
+            } else {
+                Some(Instant::now() + GPU_AGENTS_AFTER)
+            },
             interrupted: None,
             is_stopped: false,
             has_lost_output: false,
@@ -242,6 +253,7 @@ impl<'a> Run<'a> {
         while !self.is_over() {
             let awaits_start = self.wants_offers() || self.starting_task().is_some();
             let deadline = if awaits_start { self.deadline } else { None };
+            let gpu_agents_at = if self.wants_offers() { self.gpu_agents_at } else { None };
             let handled = tokio::select! {
                 event = self.scheduler.next() => match event {
                     Ok(event) => self.handle(event).await,
@@ -263,6 +275,10 @@ impl<'a> Run<'a> {
                     self.session_deadline = Some(Instant::now() + TASK_KILLED_WITHIN);
                     self.has_killed_waiting_task = true;
                     timeout(TASK_KILLED_WITHIN, self.kill()).await.unwrap_or(Ok(()))
+                }
+                () = sleep_until(gpu_agents_at.unwrap_or_else(Instant::now)), if gpu_agents_at.is_some() => {
+                    self.request_gpu_agents().await;
+                    Ok(())
                 }
                 signal = &mut interrupted, if self.interrupted.is_none() => self.interrupt(signal?).await,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
@@ -293,6 +309,20 @@ impl<'a> Run<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Asks for offers of agents with GPUs too. After a failure, the request is repeated later.
+    async fn request_gpu_agents(&mut self) {
+        let mut framework = self.options.framework.clone();
+        framework.capabilities.push(GPU_CAPABILITY);
+
+        let calls = self.scheduler.calls();
+        let constraints = self.options.offer_constraints.clone();
+        let updated = timeout(UPDATE_TIMEOUT, calls.update_framework(framework, &[], constraints)).await;
+        self.gpu_agents_at = match updated {
+            Ok(Ok(())) => None,
+            Ok(Err(_)) | Err(_) => Some(Instant::now() + GPU_AGENTS_AFTER),
+        };
     }
 
     fn launch_timeout_error(&self) -> anyhow::Error {
@@ -372,10 +402,12 @@ impl<'a> Run<'a> {
     }
 
     /// Takes the task's resources from the first offer that fits, and returns the index of that offer. The
-    /// search begins at the index `start` and wraps around.
+    /// search begins at the index `start` and wraps around. Offers with GPUs come last.
     fn place_task(&self, task: &Task, offers: &mut [Offer], start: usize) -> Option<(usize, TaskInfo)> {
-        for step in 0..offers.len() {
-            let index = (start + step) % offers.len();
+        let mut order: Vec<usize> = (0..offers.len()).map(|step| (start + step) % offers.len()).collect();
+        order.sort_by_key(|index| offers[*index].resources.iter().any(|resource| resource.name == "gpus"));
+
+        for index in order {
             let Offer { resources, agent_id, .. } = &mut offers[index];
             let placed =
                 self.arguments.task.place(&task.builder, resources, agent_id, self.needs_own_network);
