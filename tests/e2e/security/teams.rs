@@ -88,6 +88,7 @@ async fn daily_work() -> Result<()> {
     })
     .await?;
     teams.allowed(alice, &["exec", "till", "sh", "-c", "id -u"]).await?;
+    teams.allowed(alice, &["exec", "till", "sh", "-c", r#"test -w "$HOME" && test -n "$USER""#]).await?;
     wait_for("the record of the command", async || {
         let audit = administer(&teams.cluster, &["audit", "exec"]).await.ok()?;
         (audit.contains("alice") && audit.contains("sh -c id -u")).then_some(())

@@ -214,10 +214,10 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     engine.docker(&["create", "--name=template", "box"])?;
     engine.docker(&["commit", r#"--change=ENTRYPOINT ["/bin/sh", "-c"]"#, "template", "shell"])?;
     engine.docker(&["rm", "template"])?;
-    let line = "busybox touch $MESOS_SANDBOX/file; busybox id -u; busybox id -g; busybox grep -e CapBnd -e NoNewPrivs /proc/self/status";
+    let line = "busybox touch $HOME/file; echo $USER; busybox id -u; busybox id -g; busybox grep -e CapBnd -e NoNewPrivs /proc/self/status";
     let user: String = mesarch_types::team::unix_users_for("shop").take(1).collect();
     let group = user.parse::<u32>()? - 100_000_000;
-    let expected = format!("{user}\n{group}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
+    let expected = format!("{user}\n{user}\n{group}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
     let ended = run_as(&cluster, Some(&alice), &["run", "--image=shell", line]).await?;
     ensure!(ended.status == 0 && ended.out == expected && !ended.err.contains("denied"), "{ended:?}");
     run_as(&cluster, Some(&alice), &["run", "--detach", "--name=idle", "--image=shell", "sleep 600"]).await?;

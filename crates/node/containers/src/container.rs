@@ -285,6 +285,11 @@ impl Container {
 
         variables.entry("PATH".to_owned()).or_insert_with(|| PATH.into());
         variables.insert("MESOS_SANDBOX".to_owned(), self.directory().into());
+        // The user of a team usually has no account, in which programs could look these up.
+        if let Some(team) = mesarch_mesos_api::team::of_task(&self.task) {
+            variables.insert("HOME".to_owned(), self.directory().into());
+            variables.insert("USER".to_owned(), self.user(None).unwrap_or_else(|| team.to_owned()).into());
+        }
         add_variables(&mut variables, self.task.command.as_ref());
         variables
     }

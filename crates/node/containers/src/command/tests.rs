@@ -47,6 +47,31 @@ async fn a_check_fails_without_its_program_but_not_without_its_files() {
     assert!(matches!(result, Err(ExecError::NotRun(_))), "{result:?}");
 }
 
+#[test]
+fn a_task_of_a_team_has_a_home_that_other_users_do_not_inherit() {
+    let mut container = Container {
+        run: RunContainers { settings: Arc::default(), id: "run".into(), group: None },
+        kind: ContainerKind::Task,
+        task: TaskInfo::default(),
+        instructions: Default::default(),
+        sandbox: "/box".into(),
+        persistent_volumes: Vec::new(),
+        default_user: Some("ann".into()),
+        executor_variables: Default::default(),
+        process: None,
+    };
+    assert!(!container.variables().contains_key("HOME"), "as in Mesos");
+
+    mesarch_mesos_api::team::mark(container.task.command.get_or_insert_default(), "shop");
+    let variables = container.variables_for(&CommandInfo::default());
+    assert_eq!(variables["HOME"], "/box");
+    assert_eq!(variables["USER"], "ann");
+
+    // The shell of root would run the task's `.profile`.
+    let of_root = CommandInfo { user: Some("root".into()), ..Default::default() };
+    assert!(!container.variables_for(&of_root).contains_key("HOME"));
+}
+
 #[tokio::test]
 async fn a_check_does_not_search_through_all_processes() {
     let command = CommandInfo { value: Some("sleep 1000 & exit 3".into()), ..Default::default() };

@@ -373,6 +373,10 @@ async fn start(
     };
 
     let user = request.user.clone().or_else(|| image_info.config.as_ref()?.user.clone()).unwrap_or_default();
+    if description.is_of_team() {
+        let of_image = image_info.config.as_ref().and_then(|config| config.env.as_deref());
+        request::add_home_and_user(&mut request, &user, options.confinement, of_image.unwrap_or_default());
+    }
     let owner = SeedOwner::of_docker(&user, options.confinement.root());
     unless_killed(&mut signals, seed::fill(description, owner)).await?;
 

@@ -17,7 +17,7 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_types::{COMPOSE_LABEL_PREFIX, PIDS_MAX};
 
-use super::{CONTAINER_NAME, ContainerOptions, parameters};
+use super::{CONTAINER_NAME, Confinement, ContainerOptions, parameters};
 use crate::{
     cgroup::{Cgroup, Limits},
     data::required_path,
@@ -172,6 +172,29 @@ pub(super) fn missing_time_zone_files(task: &TaskInfo, exists: impl Fn(&str) -> 
 fn stop_seconds(task: &TaskInfo) -> Option<i64> {
     let nanoseconds = u64::try_from(task.kill_policy.as_ref()?.grace_period.as_ref()?.nanoseconds).ok()?;
     Some(nanoseconds.div_ceil(NANOS_PER_SECOND).min(STOP_SECONDS_MAX).cast_signed())
+}
+
+/// Sets `HOME` and `USER` in the container of a team, unless its task or its image does. `user` has Docker's
+/// form `USER[:GROUP]`, and is empty for root.
+pub(super) fn add_home_and_user(
+    request: &mut ContainerCreateBody,
+    user: &str,
+    confinement: Confinement,
+    image_variables: &[String],
+) {
+    let name = user.split_once(':').map_or(user, |(name, _)| name);
+    let mut defaults = vec![("USER=", if name.is_empty() { "root" } else { name })];
+    // The engine finds the home of other users in the image, which may have installed programs there.
+    if matches!(confinement, Confinement::TeamUser { .. }) {
+        defaults.push(("HOME=", SANDBOX));
+    }
+
+    let variables = request.env.get_or_insert_default();
+    for (prefix, value) in defaults {
+        if !variables.iter().chain(image_variables).any(|variable| variable.starts_with(prefix)) {
+            variables.push(format!("{prefix}{value}"));
+        }
+    }
 }
 
 /// Keeps an image from naming another stack. A container inherits the labels of its image, and can only empty
@@ -404,6 +427,20 @@ mod tests {
 
         let of_framework = host_config(&Instructions::default(), "/site", "KILL");
         assert_eq!(of_framework.cap_drop, None, "a variable makes no instance");
+    }
+
+    #[test]
+    fn home_and_user_of_a_team_yield_to_the_task_and_the_image() {
+        let with = |user: &str, confinement: Confinement, of_task: &str, of_image: &str| {
+            let mut request =
+                ContainerCreateBody { env: Some(vec![of_task.to_owned()]), ..Default::default() };
+            add_home_and_user(&mut request, user, confinement, &[of_image.to_owned()]);
+            request.env.unwrap().join(" ")
+        };
+        let team_user = Confinement::TeamUser { user: 7, group: 8 };
+        assert_eq!(with("7:8", team_user, "A=1", "HOMES=2"), "A=1 USER=7 HOME=/mnt/mesos/sandbox");
+        assert_eq!(with("7:8", team_user, "USER=ann", "HOME=/app"), "USER=ann");
+        assert_eq!(with("", Confinement::UserNamespace { user: 7, group: 8 }, "A=1", "B=2"), "A=1 USER=root");
     }
 
     const COMMAND: &str = r#","command":{"shell":false}"#;

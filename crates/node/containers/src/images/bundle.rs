@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mesarch_mesos_api::secrets::is_file;
+use mesarch_mesos_api::{secrets::is_file, team};
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo, Volume, volume};
 use nix::unistd::User;
 use serde_json::{Value, json};
@@ -140,10 +140,14 @@ pub(super) fn other_process(
 }
 
 /// The variables of a container. Later ones override earlier ones.
-fn variables(image: &ImageConfig, task: &TaskInfo) -> Vec<String> {
+fn variables(image: &ImageConfig, task: &TaskInfo, owner: Option<&User>) -> Vec<String> {
     let command = task.command.iter().filter_map(|command| command.environment.as_ref());
     let own = command.flat_map(|environment| &environment.variables);
     let mut all = vec![format!("PATH={PATH}")];
+    if team::of_task(task).is_some() {
+        let user = owner.map_or("root", |owner| owner.name.as_str());
+        all.extend([format!("HOME={SANDBOX}"), format!("USER={user}")]);
+    }
     all.extend(image.env.iter().cloned());
     all.push(format!("MESOS_SANDBOX={SANDBOX}"));
     all.extend(own.map(|variable| format!("{}={}", variable.name, variable.value())));
@@ -225,7 +229,7 @@ pub(super) fn settings(
             "noNewPrivileges": uid != 0,
             "rlimits": limits,
             "args": words,
-            "env": variables(image, task),
+            "env": variables(image, task, owner),
             "cwd": image.working_dir.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| SANDBOX.to_owned()),
             "capabilities": { "bounding": CAPABILITIES, "effective": active, "permitted": active },
         },
@@ -262,6 +266,17 @@ mod tests {
         assert_eq!(limits(r#"{ "type": "RLMT_CORE", "soft": 1, "hard": 1 }"#)[1], usual);
         let own = r#"{ "type": "RLMT_NOFILE", "soft": 5, "hard": 6 }"#;
         assert_eq!(limits(own), [json!({ "type": "RLIMIT_NOFILE", "soft": 5, "hard": 6 })]);
+    }
+
+    #[test]
+    fn a_container_of_a_team_gets_home_and_user_before_the_variables_of_its_image() {
+        let mut task = TaskInfo::default();
+        team::mark(task.command.get_or_insert_default(), "shop");
+        let image = ImageConfig { env: vec!["HOME=/app".to_owned()], ..Default::default() };
+        assert_eq!(
+            variables(&image, &task, None)[1..4].join(" "),
+            format!("HOME={SANDBOX} USER=root HOME=/app")
+        );
     }
 
     /// The table of Mesos. The columns are images with neither an entry point nor a command, with a command,
