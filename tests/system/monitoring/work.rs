@@ -82,6 +82,11 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
         ("sum(mesarch_agent_tasks)", 16.0),
         (r#"mesarch_cluster_capacity{resource="mem"}"#, f64::from(4096) * f64::from(1 << 20)),
         (r#"mesarch_role_allocated{role="eng",resource="cpus"}"#, 3.0),
+        // Followers count too, so a failover loses nothing.
+        (
+            r#"count(round(rate(mesarch_role_allocated_seconds_total{role="eng",resource="cpus"}[10s])) == 3)"#,
+            3.0,
+        ),
         ("count(process_cpu_seconds_total > 0 and process_resident_memory_bytes > 0)", 5.0),
         // Each node has two channels.
         ("count(mesarch_network_sent_bytes_total > 0 and mesarch_network_received_bytes_total > 0)", 10.0),

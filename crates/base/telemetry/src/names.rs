@@ -402,6 +402,12 @@ pub const METRICS: &[Metric] = &[
         "Resources that the tasks and executors of a role hold; cpus in cores, mem and disk in bytes.",
     ),
     metric(
+        "mesarch_role_allocated_seconds_total",
+        Kind::Counter,
+        Unit::Seconds,
+        "Resources that a role has held, multiplied by the time; cpus in cores, mem and disk in bytes. Every master counts all of them.",
+    ),
+    metric(
         "mesarch_role_quota_guarantee",
         Kind::Gauge,
         Unit::Count,

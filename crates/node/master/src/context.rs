@@ -114,6 +114,8 @@ pub(crate) struct ServerContext {
     /// Held exclusively while a change that is derived from the present maintenance schedule is committed.
     pub(crate) schedule_edit: tokio::sync::RwLock<()>,
     pub(crate) views: Arc<ViewCache>,
+    /// The counters of the roles' resource-seconds, in the format of Prometheus.
+    pub(crate) resource_seconds: arc_swap::ArcSwap<String>,
     /// Builds views, and writes answers and pages from them.
     pub(crate) view_pool: BlockingPool,
     /// Checks the changes of stacks, and runs their plans.

@@ -293,6 +293,7 @@ impl Master {
             log_throttle: Default::default(),
             issuers: Default::default(),
             views: Arc::default(),
+            resource_seconds: Default::default(),
             view_pool: BlockingPool::new(),
             stack_pool: Default::default(),
             stack_requests: Default::default(),

@@ -34,15 +34,15 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of agents, and of frameworks, with a series of their own.
 const NAMED_MAX: usize = 100;
 /// Maximum number of roles in a metric. Roles that come later in the alphabet are left out.
-const ROLES_MAX: usize = 500;
+pub(super) const ROLES_MAX: usize = 500;
 /// Maximum length of a name in a label, in bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 const MB: f64 = (1 << 20) as f64;
 /// The reported resources, each with the factor from the unit of the API to that of the metrics.
-const RESOURCES: [(&str, f64); 4] = [("cpus", 1.0), ("mem", MB), ("disk", MB), ("gpus", 1.0)];
+pub(super) const RESOURCES: [(&str, f64); 4] = [("cpus", 1.0), ("mem", MB), ("disk", MB), ("gpus", 1.0)];
 
-fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64)> {
+pub(super) fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64)> {
     Kind::ALL
         .into_iter()
         .zip(RESOURCES)
@@ -62,7 +62,12 @@ pub(super) async fn refresh(server: &ServerContext, leader: &LeaderHandle) -> Du
     if let Ok(text) = spawn_blocking(write).await {
         leader.cluster_metrics.store(Arc::new(text));
     }
-    (began.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)
+    pause_after(began.elapsed())
+}
+
+/// Returns the pause after a pass over all agents that took this long.
+pub(super) fn pause_after(pass: Duration) -> Duration {
+    (pass * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 fn render(view: &View, health: &Health) -> String {
@@ -81,7 +86,7 @@ fn render(view: &View, health: &Health) -> String {
 
 /// The exporter takes a backslash before a quote or another backslash for an escape, so two names could get
 /// the same label.
-fn label(name: &str) -> String {
+pub(super) fn label(name: &str) -> String {
     name[..name.floor_char_boundary(NAME_BYTES_MAX)].replace('\\', "\\\\")
 }
 

@@ -1,7 +1,7 @@
 //! Work that runs beside the requests, and may use everything that a request may.
 //!
-//! Every master keeps its [`certificates`] up to date, and followers run the [`state_check`]. The leader runs
-//! periodic jobs, which share one driver:
+//! Every master keeps its [`certificates`] up to date and counts [`resource_seconds`], and followers run the
+//! [`state_check`]. The leader runs periodic jobs, which share one driver:
 //!
 //! - A job is one pass over the state, and returns the pause before its next pass. It keeps no list of work,
 //!   so a lost proposal or a change of the leader needs no repair: the next pass finds the same work again.
@@ -17,6 +17,7 @@ mod cluster_metrics;
 mod feature_level;
 mod joining;
 mod master_keys;
+mod resource_seconds;
 mod revocation;
 mod routes;
 mod sign_ins;
@@ -40,6 +41,7 @@ pub(crate) async fn run(server: Arc<ServerContext>) -> Result<Infallible, Securi
     tokio::select! {
         ended = certificates::run(&server) => ended,
         never = state_check::run(&server) => match never {},
+        never = resource_seconds::run(&server) => match never {},
         never = follow_leadership(&server) => match never {},
     }
 }

@@ -40,6 +40,7 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
             metrics::failures_tolerated(health::local(server).failures_tolerated);
 
             let mut text = exporter.render();
+            text.push_str(&server.resource_seconds.load());
             if let Leadership::Leading(leader) = &*server.leadership.borrow() {
                 text.push_str(&leader.cluster_metrics.load());
             }
