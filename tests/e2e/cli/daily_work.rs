@@ -452,6 +452,30 @@ async fn owners_and_administrators_stop_tasks_and_the_history_names_them() {
     stopping_for_others().await.unwrap();
 }
 
+async fn spare_room() -> Result<()> {
+    let (cluster, shell) = cluster(1, 2, &["--resources=cpus:1;mem:1G"]).await?;
+    let deploy =
+        json!({ "resources": { "reservations": { "cpus": "0.75" } }, "update_config": { "monitor": "1s" } });
+    let stack =
+        json!({ "name": "shop", "services": { "web": { "command": "sleep 600", "deploy": deploy } } });
+    let file = cluster.dir().join("shop.yml");
+    std::fs::write(&file, stack.to_string())?;
+    shell.out(&format!("stack deploy {} --yes", file.display())).await?;
+
+    shell.out("run --detach --name borrower --preemptible --cpus 0.5 sleep 600").await?;
+    shell.shows("status", &["2 running"]).await?;
+    ensure!(!shell.out("status").await?.contains("no room"), "preemptible work counts as room");
+
+    shell.out("run --detach --name regular --cpus 0.5 sleep 600").await?;
+    shell.shows("status", &["would leave no room for shop/web", "No problems"]).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn status_warns_if_the_loss_of_an_agent_would_leave_no_room() {
+    spare_room().await.unwrap();
+}
+
 async fn diagnosis() -> Result<()> {
     let master_flags = vec!["--agent-reregister-timeout=1s".to_owned()];
     let mut cluster = Cluster::start(3, 1, Settings { master_flags, ..Settings::default() }).await?;

@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use mesarch_proto::cluster::{Capacity, Failure, Summary};
+use mesarch_services_core::services_without_spare_room;
 use mesarch_types::TaskState;
 
 use crate::{
@@ -105,6 +106,16 @@ impl View {
         reasons
     }
 
+    /// Hidden services compete for the same room, but are not named.
+    fn find_without_spare_room(&self) -> Vec<String> {
+        let Some(state) = &self.state_with_load else { return Vec::new() };
+        services_without_spare_room(state, &self.conditions)
+            .into_iter()
+            .filter(|(stack, _)| self.state.stack(stack).is_some())
+            .map(|(stack, service)| format!("{stack}/{service}"))
+            .collect()
+    }
+
     /// Returns the masters, the numbers of objects, the load and the problems.
     pub fn summary(&self, health: &Health) -> Summary {
         let totals = self.totals();
@@ -139,6 +150,10 @@ impl View {
             resources: totals.capacity.kinds().map(capacity).collect(),
             problems: self.problems(health),
             agents_without_limits: totals.agents_without_limits,
+            services_without_spare_room: self
+                .without_spare_room
+                .get_or_init(|| self.find_without_spare_room())
+                .clone(),
         }
     }
 }

@@ -47,6 +47,8 @@ pub struct View {
     /// See [`AgentHealth::leader_has_shortage`].
     pub(crate) leader_has_shortage: bool,
     pub(crate) conditions: ConditionsByAgent,
+    /// The state before ACL filtering, if the user may know the load of all agents.
+    pub(crate) state_with_load: Option<State>,
     prefix: String,
     /// Present agents, then unreachable ones.
     pub agents: Vec<AgentRow>,
@@ -63,6 +65,7 @@ pub struct View {
     /// Numbers of agents by state.
     pub agent_counts: BTreeMap<AgentState, usize>,
     totals: OnceLock<Totals>,
+    pub(crate) without_spare_room: OnceLock<Vec<String>>,
     pub(crate) stacks: OnceLock<Vec<StackRow>>,
     pub(crate) cached_row_problems: OnceLock<Vec<Problem>>,
     pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,
@@ -322,6 +325,7 @@ impl View {
             permissions: permissions.clone(),
             leader_has_shortage: agent_health.leader_has_shortage,
             conditions: agent_health.conditions.clone(),
+            state_with_load: None,
             agents: Vec::new(),
             agent_positions: HashMap::default(),
             frameworks: Vec::new(),
@@ -331,11 +335,15 @@ impl View {
             total: Amounts::default(),
             agent_counts: BTreeMap::new(),
             totals: OnceLock::new(),
+            without_spare_room: OnceLock::new(),
             stacks: OnceLock::new(),
             cached_row_problems: OnceLock::new(),
             volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),
         };
+        if !is_restricted || view.shows_hidden_load() {
+            view.state_with_load = Some(published.state.clone());
+        }
 
         view.add_frameworks(&state);
         view.add_agents(&state, &published.state, agent_health);

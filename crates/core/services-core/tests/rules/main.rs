@@ -23,6 +23,7 @@ mod queue;
 mod rollouts;
 mod silence;
 mod since_backup;
+mod spare_room;
 mod stale_steps;
 mod stalls;
 mod surveys;

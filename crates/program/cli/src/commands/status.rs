@@ -5,6 +5,7 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_proto::cluster::{Capacity, MasterZone, Problem, Summary, SummaryRequest, master};
+use mesarch_types::text::first_few;
 use serde::Serialize;
 
 use crate::admin_request::{Output, Target};
@@ -60,6 +61,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         let summary = operator.summary(SummaryRequest { freshness }).await?;
         let mut warnings = masters::warnings(operator.access(), &summary.masters).await;
         warnings.extend(limits_warning(&summary));
+        warnings.extend(spare_room_warning(&summary.services_without_spare_room));
         let status = Status { cluster: cluster.clone(), summary, warnings };
         let text = match arguments.output {
             Output::Json => format!("{}\n", serde_json::to_string_pretty(&status)?),
@@ -72,6 +74,18 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         .block_on(async { if arguments.watch { watch(page).await } else { print(&page(None).await?.0) } })
         .map_err(without_status_hint)?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn spare_room_warning(services: &[String]) -> Option<String> {
+    if services.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "the loss of one agent would leave no room for {}; add an agent, reserve less, or make batch work \
+         preemptible",
+        first_few(services)
+    ))
 }
 
 /// Formats cause and consequence of a problem in one line.
