@@ -62,11 +62,21 @@ pub enum Fault {
     OverlapRuns,
     /// A change of a stack is accepted although it does not name the data that it puts at risk.
     IgnoreConsent,
+    /// An agent starts a task although it does not fit beside the victims that are still ending.
+    StartBesideVictims,
+    /// Regular tasks are chosen as victims.
+    PreemptRegular,
+    /// A preemption also kills the borrowers that still fit.
+    PreemptAll,
+    /// No waiting framework gets a hold, so small tasks starve large ones.
+    NoHolds,
+    /// A gang is launched although only some of its tasks have room.
+    PartialGang,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 27] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
@@ -89,6 +99,11 @@ impl Fault {
         Self::ReleaseVacantPlace,
         Self::OverlapRuns,
         Self::IgnoreConsent,
+        Self::StartBesideVictims,
+        Self::PreemptRegular,
+        Self::PreemptAll,
+        Self::NoHolds,
+        Self::PartialGang,
     ];
 
     /// Name of the fault on the command line.
@@ -116,6 +131,11 @@ impl Fault {
             Self::ReleaseVacantPlace => "release-vacant-place",
             Self::OverlapRuns => "overlap-runs",
             Self::IgnoreConsent => "ignore-consent",
+            Self::StartBesideVictims => "start-beside-victims",
+            Self::PreemptRegular => "preempt-regular",
+            Self::PreemptAll => "preempt-all",
+            Self::NoHolds => "no-holds",
+            Self::PartialGang => "partial-gang",
         }
     }
 
