@@ -1,6 +1,6 @@
 //! Fault injection.
 
-use mesarch_types::Millis;
+use mesarch_types::{Millis, TaskState};
 
 use crate::{
     event::{ConnId, Event, Proposer},
@@ -20,8 +20,14 @@ impl World {
         if self.calm {
             return;
         }
-        // The first use of a volume needs the answers of all agents, so edits need quiet moments.
-        let within = if self.options.workload == Workload::Edits { 6000 } else { 1500 };
+        let within = match self.options.workload {
+            Workload::Frameworks | Workload::Stacks => 1500,
+            // The first use of a volume needs the answers of all agents, so edits need quiet moments.
+            Workload::Edits => 6000,
+            // Preemptions need a full cluster, and bring faults of their own.
+            Workload::Sharing => 6000,
+        };
+        let is_sharing = self.options.workload == Workload::Sharing;
         self.soon(20, within, Event::Fault);
         let agent = self.rng.index(self.hosts.len());
         let scheduler = self.rng.index(self.schedulers.len());
@@ -34,6 +40,10 @@ impl World {
             70..76 => self.executor_dies(agent),
             _ if self.schedulers.is_empty() => {}
             48..60 => self.break_stream(scheduler),
+            60..63 if is_sharing => self.reboot(agent),
+            63..66 if is_sharing => self.isolate(agent),
+            // A framework with a backlog makes its own calls.
+            _ if is_sharing => {}
             60..70 => self.kill_something(scheduler),
             76..80 => self.say(scheduler, Command::Suppress),
             80..86 => self.say(scheduler, Command::Revive),
@@ -41,6 +51,35 @@ impl World {
             88..98 => self.schedulers[scheduler].wants += 3,
             _ => self.tear_down(scheduler),
         }
+    }
+
+    pub(crate) fn interrupt_preemption(&mut self, agent: usize) {
+        if self.calm {
+            return;
+        }
+        match self.rng.between(0, 4) {
+            0 => self.leader_dies(),
+            1 => self.agent_dies(agent),
+            2 => self.hosts[agent].dies_next = true,
+            _ => self.break_link(agent),
+        }
+    }
+
+    /// Ends all processes of a machine. The leader notices only its silence.
+    pub(crate) fn lose_power(&mut self, agent: usize) {
+        self.note_line(format_args!("host-{agent} loses power"));
+        self.hosts[agent].core = None;
+        if let Some(conn) = self.hosts[agent].conn.take() {
+            self.cut(conn);
+        }
+        for run in std::mem::take(&mut self.hosts[agent].processes).into_keys() {
+            self.end_work(&run, None, TaskState::Gone);
+        }
+    }
+
+    fn reboot(&mut self, agent: usize) {
+        self.lose_power(agent);
+        self.soon(1000, 20_000, Event::Start { agent });
     }
 
     /// Simulates an operator who takes an agent out of service or back. In the phase without faults, agents

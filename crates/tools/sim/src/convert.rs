@@ -28,7 +28,10 @@ use mesarch_types::{
 };
 use prost::Message;
 
-use crate::stack_file::{Mount, Mounts};
+use crate::{
+    scheduler::TASK_PREFIX,
+    stack_file::{Mount, Mounts},
+};
 
 /// Parses resources from a valid text.
 pub(crate) fn resources(text: &str) -> Resources {
@@ -90,7 +93,7 @@ fn instance_task(info: &Bytes) -> Option<TaskInfo> {
     TaskInfo::decode(info.clone()).ok().filter(|task| task.command.is_some())
 }
 
-fn read_task(info: &Bytes) -> TaskSpec {
+pub(crate) fn read_task(info: &Bytes) -> TaskSpec {
     if let Some(task) = instance_task(info) {
         let resources = resources_from_v1(&task.resources).expect("the scheduler has encoded them");
         return TaskSpec { id: task.task_id.value.into(), info: info.clone(), resources, executor: None };
@@ -118,7 +121,7 @@ fn read_executor(info: &Bytes) -> ExecutorSpec {
     executor_spec(id, used)
 }
 
-pub(crate) fn agent_spec(number: usize) -> AgentSpec {
+pub(crate) fn agent_spec(number: usize, total: &Resources) -> AgentSpec {
     let region = fault_domain::RegionInfo { name: "region".into() };
     let zone = fault_domain::ZoneInfo { name: format!("zone-{}", number % 2) };
     let domain = Some(DomainInfo { fault_domain: Some(FaultDomain { region, zone }) });
@@ -126,7 +129,7 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
         info: AgentInfo { domain, ..AgentInfo::default() }.encode_to_vec().into(),
         hostname: format!("host-{number}").into(),
         port: 5051,
-        total: resources("cpus:4;mem:4096;disk:1000"),
+        total: total.clone(),
         attributes: [].into(),
         capabilities: AgentCapabilities::all(),
         version: Arc::from("1"),
@@ -138,8 +141,8 @@ pub(crate) fn agent_spec(number: usize) -> AgentSpec {
 }
 
 /// The first message of agent `number` on the link with the serial `link`.
-pub(crate) fn hello(number: usize, link: u64, hello: agent::Hello) -> LinkHandshake {
-    let spec = agent_spec(number);
+pub(crate) fn hello(number: usize, total: &Resources, link: u64, hello: agent::Hello) -> LinkHandshake {
+    let spec = agent_spec(number, total);
     let nonce = [number as u8 + 1; 16];
     let process = mesarch_leader_core::Process { id: nonce, link, has_moved: false };
     let Some(agent) = hello.agent else {
@@ -318,8 +321,8 @@ fn run_task(
         checkpoint: owner.spec.checkpoint,
     };
     let key = TaskKey { framework, task, launch };
-    // Some tasks request resources that no agent has.
-    let refused = (launch.index.is_multiple_of(9) && !owner.is_built_in())
+    // Some tasks of the random schedulers request resources that no agent has.
+    let refused = (launch.index.is_multiple_of(9) && key.task.as_str().starts_with(TASK_PREFIX))
         .then(|| Arc::from("the agent does not have that"));
     let own = |resource: &Resource| resource.reservations.last().is_some();
     let converted = known.spec.resources.without_allocation().filter(own);

@@ -63,6 +63,10 @@ pub(crate) enum Event {
     Fault,
     /// An operator administers an agent.
     Operate,
+    /// Work arrives in a shared cluster, or an operator changes a quota or a reservation.
+    Arrive,
+    /// A fault hits the leader, or an agent that has a new victim.
+    InterruptPreemption { agent: usize },
     /// A user changes a stack.
     UseStacks,
     /// A user edits, backs up or restores the stack with changing data.
@@ -99,6 +103,8 @@ pub(crate) enum Act {
     Check(TaskId, bool),
     /// The process ends.
     Exit,
+    /// The process ends, unless it has got another task.
+    ExitIfIdle,
     /// The agent notices the end of the process.
     Reaped,
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_agent_core::{Agent, Config, Input, Now, Output, Record, Run};
-use mesarch_types::{Millis, Resource, Resources, WallMillis, data::DataUse};
+use mesarch_types::{AgentId, Millis, Resource, Resources, WallMillis, data::DataUse};
 
 use crate::{
     data::FileSystem,
@@ -17,6 +17,8 @@ use crate::{
 pub(crate) struct Host {
     /// `None` while the agent's process is down.
     pub(crate) core: Option<Agent>,
+    /// The resources of the machine.
+    pub(crate) total: Resources,
     pub(crate) disk: Vec<Record>,
     pub(crate) processes: BTreeMap<Run, Process>,
     pub(crate) conn: Option<ConnId>,
@@ -33,6 +35,11 @@ pub(crate) struct Host {
 }
 
 impl Host {
+    /// The agent's id, if it has registered and its process runs.
+    pub(crate) fn id(&self) -> Option<&AgentId> {
+        self.core.as_ref()?.id()
+    }
+
     fn align_volumes(&mut self, made: &Resources, gone: &Resources) {
         for name in gone.iter().filter_map(volume_name) {
             self.volumes.remove(&name);
@@ -58,7 +65,7 @@ impl World {
         }
         let now = self.agent_now();
         let disk = self.hosts[agent].disk.clone();
-        let config = Config { total: crate::convert::agent_spec(agent).total, ..Config::default() };
+        let config = Config { total: self.hosts[agent].total.clone(), ..Config::default() };
         let (core, outputs) = Agent::recover(config, now, disk);
         let runs: Vec<Run> = core.runs().map(|view| view.run).collect();
         self.hosts[agent].core = Some(core);
@@ -136,7 +143,7 @@ impl World {
             }
             Output::StartExecutor(start) => self.start_executor(agent, *start),
             Output::ToExecutor(run, event) => self.deliver_to_executor(agent, &run, event),
-            Output::KillExecutor(run) => self.exit(agent, &run),
+            Output::KillExecutor(run) => self.kill_executor(agent, &run),
             Output::ToMaster(message) => {
                 if let Some(conn) = self.hosts[agent].conn {
                     self.send_up(conn, message);

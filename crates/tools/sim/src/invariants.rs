@@ -1,6 +1,7 @@
 //! The invariants of the simulation, one file each. The first violation ends the run.
 
 mod accepted_known;
+mod capacity_kept;
 mod consent_given;
 mod data_kept;
 mod edits_converge;
@@ -8,6 +9,7 @@ mod ends_once;
 mod executors_charged;
 mod liveness;
 mod places_kept;
+mod preemptions_needed;
 mod replicas_agree;
 mod resources_stored;
 mod runs_once;
@@ -15,16 +17,19 @@ mod stack_rules;
 mod state_sound;
 mod terminal_final;
 mod updates_in_order;
+mod work_done;
 
 use mesarch_agent_core::Record;
 use mesarch_state::{Applied, Command, Outcome, State, outcome::LaunchResult};
 use mesarch_types::{CommandStamp, FrameworkId, TaskId, TaskState, UpdateUuid};
 
+pub(crate) use capacity_kept::check as check_capacity;
 pub(crate) use edits_converge::check as check_edits;
 pub(crate) use executors_charged::check as check_executors;
 pub(crate) use liveness::check as check_liveness;
 pub(crate) use replicas_agree::check as check_replicas;
 pub(crate) use resources_stored::check as check_resources;
+pub(crate) use work_done::unfinished as unfinished_work;
 
 /// The tasks that a command launched.
 pub(crate) fn launched<'a>(
@@ -65,6 +70,7 @@ pub(crate) struct Watch {
     pub(crate) stacks: stack_rules::StackRules,
     pub(crate) data: data_kept::Writes,
     pub(crate) consents: consent_given::Consents,
+    pub(crate) preemptions: preemptions_needed::Preemptions,
     places: places_kept::Places,
     runs: runs_once::Runs,
     ends: terminal_final::Ends,

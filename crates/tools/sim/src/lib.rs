@@ -7,7 +7,8 @@
 //! invariants at the end.
 //!
 //! Start reading at `world.rs` for the event loop, then `master.rs`, `host.rs`, `scheduler.rs`, `stacks.rs`
-//! and `edits.rs` for the simulated I/O, and `invariants.rs` for the checks.
+//! and `edits.rs` for the simulated I/O, and `invariants.rs` for the checks. [`sharing`] also lets a test
+//! play one case step by step.
 //!
 //! Invariants:
 //!
@@ -36,6 +37,7 @@ mod master;
 mod process;
 mod rng;
 mod scheduler;
+pub mod sharing;
 mod stack_file;
 mod stacks;
 mod world;

@@ -61,6 +61,10 @@ struct Arguments {
     /// Instead of schedulers, simulate a user who edits, scales, rolls back and restores a stack with data.
     #[arg(long, conflicts_with_all = ["stacks", "schedulers"])]
     edits: bool,
+    /// Instead of schedulers, simulate regular and preemptible frameworks, jobs and services that compete. A
+    /// run lasts until their work is done, and fails after --heal-ms without progress.
+    #[arg(long, conflicts_with_all = ["stacks", "edits", "schedulers"])]
+    sharing: bool,
     /// Check the whole state only after some commands, and compare replicas only for some seeds, to run more
     /// seeds in the same time.
     #[arg(long)]
@@ -95,6 +99,8 @@ impl Arguments {
     fn options(&self, seed: u64) -> Options {
         let workload = if self.edits {
             Workload::Edits
+        } else if self.sharing {
+            Workload::Sharing
         } else if self.stacks {
             Workload::Stacks
         } else {
@@ -130,12 +136,16 @@ fn main() -> ExitCode {
     let mut last_progress = began;
     let mut returns = Returns::default();
     let mut edits = EditCounts::default();
+    let mut preemptions = 0;
+    let mut simulated_ms = 0_u64;
     play(&arguments, |seed, report| {
         played += 1;
         failed += u64::from(!is_good(&arguments, seed, report.as_ref()));
         if let Some(report) = report {
             returns.add(report.returns);
             edits.add(report.edits);
+            preemptions += report.preemptions;
+            simulated_ms += report.simulated_ms;
         }
         if last_progress.elapsed() > REPORT_EVERY {
             last_progress = Instant::now();
@@ -143,8 +153,7 @@ fn main() -> ExitCode {
         }
     });
     let took = began.elapsed().as_secs_f64();
-    let options = arguments.options(seeds.start);
-    let minutes = played as f64 * (options.chaos_ms + options.heal_ms) as f64 / 60_000.0;
+    let minutes = simulated_ms as f64 / 60_000.0;
     println!(
         "seeds {} to {}: {failed} failed; {minutes:.0} simulated minutes in {took:.1} s, {:.0} a second; agents that came back: {returns:?}",
         seeds.start,
@@ -153,6 +162,9 @@ fn main() -> ExitCode {
     );
     if arguments.edits {
         println!("{edits:?}");
+    }
+    if arguments.sharing {
+        println!("{preemptions} preemptions");
     }
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

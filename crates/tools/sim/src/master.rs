@@ -22,7 +22,7 @@ use crate::{
     event::{ConnId, Event, News, Proposer},
     invariants::{Violation, WatchBackup, check_replicas, launched},
     stacks::StackLoop,
-    world::{QUICK_CHECK_EVERY, Workload, World},
+    world::{Workload, World},
 };
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
@@ -188,12 +188,15 @@ impl World {
         match self.options.workload {
             Workload::Frameworks => {}
             Workload::Stacks => self.watch.check_stacks(&self.master.state, at, &command, &applied.outcome),
+            Workload::Sharing => self.follow_sharing(&command, &applied.outcome),
             Workload::Edits => {
                 self.watch.consents.applied(&self.master.state, &self.hosts, &command, &applied.outcome);
                 self.follow_edits(&command, &applied.outcome);
             }
         }
-        if !self.options.quick || self.master.log.len().is_multiple_of(QUICK_CHECK_EVERY) {
+        if !self.options.quick
+            || self.master.log.len().is_multiple_of(self.options.workload.quick_check_every())
+        {
             self.watch.check_state(&self.master.state, &command);
         }
         for (framework, task) in launched(&command, &applied.outcome) {
@@ -450,9 +453,10 @@ impl World {
         };
         let link = self.link(conn);
         let input = match message {
-            ToMaster::Hello(hello) => {
-                Input::LinkOpened { link, hello: convert::hello(agent, link.serial, *hello) }
-            }
+            ToMaster::Hello(hello) => Input::LinkOpened {
+                link,
+                hello: convert::hello(agent, &self.hosts[agent].total, link.serial, *hello),
+            },
             ToMaster::Inventory(inventory) => {
                 let data_uses = self.hosts[agent].data_uses.clone();
                 Input::LinkInventory { link, inventory: convert::inventory(inventory, data_uses) }

@@ -12,7 +12,7 @@ use crate::{
     convert::{self, Program},
     event::{Act, Event},
     stacks::{BROKEN, DATA_PATH, JOB},
-    world::World,
+    world::{Workload, World},
 };
 
 pub(crate) struct Process {
@@ -29,6 +29,10 @@ pub(crate) struct Process {
 }
 
 impl Process {
+    fn is_idle(&self) -> bool {
+        self.tasks.values().all(|state| state.is_terminal()) && self.unacknowledged.is_empty()
+    }
+
     /// The instance of a stack, from its start to its end.
     pub(crate) fn running_instance(&self) -> Option<(&TaskId, &Program)> {
         let (task, _) = self.tasks.iter().find(|(_, state)| !state.is_terminal())?;
@@ -50,7 +54,7 @@ impl World {
         self.act(agent, &start.run, 5, 300, Act::Subscribe);
     }
 
-    fn act(&mut self, agent: usize, run: &Run, low: u64, high: u64, act: Act) {
+    pub(crate) fn act(&mut self, agent: usize, run: &Run, low: u64, high: u64, act: Act) {
         self.soon(low, high, Event::Executor { agent, run: run.clone(), act });
     }
 
@@ -62,6 +66,10 @@ impl World {
                 self.advance(agent, run, task, TaskState::Running, Some(is_healthy))
             }
             Act::Exit => self.exit(agent, run),
+            Act::ExitIfIdle if self.hosts[agent].processes.get(run).is_some_and(Process::is_idle) => {
+                self.exit(agent, run)
+            }
+            Act::ExitIfIdle => {}
             Act::Reaped => self.agent_step(agent, Input::ExecutorExited { run: run.clone(), status: 0 }),
         }
     }
@@ -69,6 +77,7 @@ impl World {
     /// Ends the process. The agent notices this a moment later.
     pub(crate) fn exit(&mut self, agent: usize, run: &Run) {
         self.hosts[agent].processes.remove(run);
+        self.end_work(run, None, TaskState::Killed);
         self.act(agent, run, 1, 20, Act::Reaped);
     }
 
@@ -105,7 +114,12 @@ impl World {
         let status = TaskStatus { healthy, data, ..TaskStatus::default() }.encode_to_vec().into();
         let update = ExecutorUpdate { task, uuid: UpdateUuid(uuid), state, status };
         process.unacknowledged.push(update.clone());
-        if process.subscribed {
+        let is_subscribed = process.subscribed;
+
+        if state.is_terminal() {
+            self.end_work(run, Some(&update.task), state);
+        }
+        if is_subscribed {
             self.agent_step(agent, Input::ExecutorUpdate { run: run.clone(), update });
         }
     }
@@ -128,17 +142,19 @@ impl World {
                     Some(_) if self.rng.chance(25) => 3000,
                     _ => 100,
                 };
-                self.act(agent, run, 1, within, Act::Advance(task, TaskState::Killed));
+                self.act_after_stop(agent, run, within, Act::Advance(task, TaskState::Killed));
             }
             ExecutorEvent::Acknowledged(task, uuid) => {
                 process.unacknowledged.retain(|update| update.uuid != uuid);
                 process.fresh.remove(&task);
-                let over = process.tasks.values().all(|state| state.is_terminal());
-                if process.command && over && process.unacknowledged.is_empty() {
+                if process.is_idle() && process.command {
                     self.act(agent, run, 1, 50, Act::Exit);
+                } else if process.is_idle() && self.options.workload == Workload::Sharing {
+                    // Otherwise its resources would keep other work waiting for ever.
+                    self.act(agent, run, 1, 10_000, Act::ExitIfIdle);
                 }
             }
-            ExecutorEvent::Shutdown => self.act(agent, run, 1, 200, Act::Exit),
+            ExecutorEvent::Shutdown => self.act_after_stop(agent, run, 200, Act::Exit),
             ExecutorEvent::Subscribed | ExecutorEvent::Message(_) => {}
         }
     }
@@ -153,6 +169,9 @@ impl World {
         process.fresh.insert(task.clone());
         process.program = Program::of(info);
         self.act(agent, run, 1, 50, Act::Advance(task.clone(), TaskState::Running));
+        if let Some(&work) = self.sharing.by_framework.get(&run.framework) {
+            return self.start_work(agent, run, work, convert::read_task(info));
+        }
         if let Some(program) = Program::of(info) {
             return self.run_program(agent, run, task, &program);
         }

@@ -18,8 +18,12 @@ use mesarch_types::{
 use crate::{
     convert,
     event::{Call, Event, News, Proposer},
+    sharing::Backlog,
     world::World,
 };
+
+/// The start of the ids of random tasks.
+pub(crate) const TASK_PREFIX: &str = "task-";
 
 #[derive(Default)]
 pub(crate) struct Scheduler {
@@ -43,12 +47,18 @@ pub(crate) struct Scheduler {
     named: u64,
     /// Ids of ended tasks, which can be reused.
     spare: BTreeSet<TaskId>,
+    /// The work of a scheduler that does not answer offers at random.
+    pub(crate) backlog: Option<Backlog>,
 }
 
 impl Scheduler {
     /// Creates a scheduler that launches this number of tasks.
     pub(crate) fn wanting(tasks: usize) -> Self {
         Self { wants: tasks, ..Self::default() }
+    }
+
+    pub(crate) fn with_backlog(backlog: Backlog) -> Self {
+        Self { backlog: Some(backlog), ..Self::default() }
     }
 
     /// Records a task state from an update with or without a uuid.
@@ -93,7 +103,10 @@ impl World {
         let resume = scheduler.last.clone().filter(|_| resumes);
         let command = Subscribe {
             framework: scheduler.id.clone(),
-            spec: spec(number, self.checkpoints(number), self.is_partition_aware()),
+            spec: match &scheduler.backlog {
+                Some(backlog) => backlog.spec(),
+                None => spec(role_of(number), self.checkpoints(number), self.is_partition_aware()),
+            },
             suppressed: BTreeSet::new(),
             stream,
             resume,
@@ -151,9 +164,11 @@ impl World {
                 if let Some((framework, epoch)) = former {
                     self.soon(1, 100, Event::StreamGone { framework, epoch });
                 }
+                self.reconcile_backlog(number);
             }
             News::Removed => self.start_anew(number),
             other if scheduler.stream.as_ref().is_some_and(|(current, _)| *current == epoch) => {
+                self.follow_backlog(number, &other);
                 self.deliver_on_stream(number, other);
             }
             _ => {}
@@ -178,6 +193,7 @@ impl World {
             return;
         };
         match news {
+            News::Offer(_) if scheduler.backlog.is_some() => {}
             News::Offer(offer) => {
                 scheduler.offers_seen += 1;
                 scheduler.offers.insert(offer.clone());
@@ -306,7 +322,7 @@ impl World {
             }
             None => {
                 scheduler.named += 1;
-                TaskId::from(format!("task-{number}-{}", scheduler.named))
+                TaskId::from(format!("{TASK_PREFIX}{number}-{}", scheduler.named))
             }
         };
         let executor = own.then(|| convert::executor_spec(&format!("executor-{number}"), "cpus:0.1;mem:32"));
@@ -330,15 +346,14 @@ fn role_of(number: usize) -> &'static str {
     ["a", "b", "b/c", "d"][number % 4]
 }
 
-fn spec(number: usize, checkpoint: bool, is_partition_aware: bool) -> FrameworkSpec {
+pub(crate) fn spec(role: &str, checkpoint: bool, is_partition_aware: bool) -> FrameworkSpec {
     let partition_aware = is_partition_aware.then_some(FrameworkCapability::PartitionAware);
-    let name = role_of(number);
     FrameworkSpec {
-        info: name.to_owned().into(),
-        name: name.into(),
+        info: role.to_owned().into(),
+        name: role.into(),
         user: "u".into(),
         principal: None,
-        roles: [Role::from(name)].into(),
+        roles: [Role::from(role)].into(),
         capabilities: [FrameworkCapability::MultiRole].into_iter().chain(partition_aware).collect(),
         checkpoint,
         failover_timeout: Millis::from_secs(3600),

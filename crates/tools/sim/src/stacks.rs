@@ -235,23 +235,24 @@ impl World {
 
     // The leader.
 
-    fn stack_names(&self) -> &'static [&'static str] {
+    fn stack_names(&self) -> Vec<&'static str> {
         match self.options.workload {
-            Workload::Frameworks => &[],
-            Workload::Stacks => &[SHOP, JOB],
-            Workload::Edits => &[WIKI],
+            Workload::Frameworks => Vec::new(),
+            Workload::Stacks => vec![SHOP, JOB],
+            Workload::Edits => vec![WIKI],
+            Workload::Sharing => self.sharing.stack_names(),
         }
     }
 
     pub(crate) fn start_stack_loop(&mut self) {
         self.master.stack_loop = StackLoop::default();
-        for &stack in self.stack_names() {
+        for stack in self.stack_names() {
             self.wake_stack(stack, Millis(self.now.0 + 100));
         }
     }
 
     pub(crate) fn wake_changed_stacks(&mut self, changes: &[Change]) {
-        for &stack in self.stack_names() {
+        for stack in self.stack_names() {
             if changes.iter().any(|change| matches!(change, Change::Stack(name) if **name == *stack)) {
                 self.wake_stack(stack, self.now);
             }

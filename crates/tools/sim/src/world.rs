@@ -1,13 +1,16 @@
 //! The event loop of the simulation.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fmt,
+};
 
 use mesarch_leader_core::{Counters, Input, ProposalFailure};
 use mesarch_state::{Command, command::DeclineOffers, command::Refuse};
 use mesarch_types::{Millis, WallMillis};
 
 use crate::{
-    comparison,
+    comparison, convert,
     data::FileSystem,
     edits::{EditCounts, Editor},
     event::Event,
@@ -19,14 +22,13 @@ use crate::{
     master::Master,
     rng::Rng,
     scheduler::Scheduler,
+    sharing::{self, Sharing},
 };
 
 /// Maximum number of events at one time. More events indicate an endless loop.
 const EVENTS_PER_MOMENT_MAX: u32 = 100_000;
 /// Number of events between two comparisons of the planner's index with the state.
 const INDEX_CHECK_EVERY: u64 = 256;
-/// Number of commands between two checks of the whole state in a quick run.
-pub(crate) const QUICK_CHECK_EVERY: usize = 16;
 /// Number of seeds between two comparisons of replicas in a quick run.
 const QUICK_COMPARE_EVERY: u64 = 8;
 /// Number of trace lines kept for a report.
@@ -42,12 +44,19 @@ pub enum Workload {
     /// A user edits the volumes and services of a stack, and restores backups. There are no schedulers,
     /// because their guarantees do not hold across a restore.
     Edits,
+    /// Regular and preemptible frameworks, jobs and services compete under quotas and reservations.
+    Sharing,
 }
 
 impl Workload {
     /// The usual duration of the phase with faults, in ms. Each restore pauses the edits for 15 s.
     pub fn chaos_ms(self) -> u64 {
         if self == Self::Edits { 240_000 } else { 60_000 }
+    }
+
+    /// Number of commands between two checks of the whole state in a quick run.
+    pub(crate) fn quick_check_every(self) -> usize {
+        if self == Self::Sharing { 64 } else { 16 }
     }
 }
 
@@ -58,7 +67,8 @@ pub struct Options {
     pub seed: u64,
     /// Duration of the phase with faults, in ms of virtual time.
     pub chaos_ms: u64,
-    /// Duration of the following phase without faults, in ms of virtual time.
+    /// Duration of the following phase without faults, in ms of virtual time. With [`Workload::Sharing`],
+    /// that phase lasts until the work is done, and this is the longest time without progress.
     pub heal_ms: u64,
     /// Number of agents, at most 200.
     pub agents: usize,
@@ -116,6 +126,8 @@ impl Returns {
 /// Result of a simulation.
 #[derive(Clone, Debug)]
 pub struct Report {
+    /// Duration of the run, in ms of virtual time.
+    pub simulated_ms: u64,
     /// Number of events.
     pub events: u64,
     /// Number of log entries.
@@ -134,6 +146,8 @@ pub struct Report {
     pub silent: usize,
     /// Number of ready instances that stacks have replaced.
     pub replaced: usize,
+    /// Number of preempted command tasks and executors.
+    pub preemptions: usize,
     /// Counts of the edits of a stack.
     pub edits: EditCounts,
     /// Hash of the whole trace. Equal runs have equal hashes.
@@ -158,6 +172,7 @@ pub(crate) struct World {
     pub(crate) shared_data: FileSystem,
     pub(crate) schedulers: Vec<Scheduler>,
     pub(crate) editor: Editor,
+    pub(crate) sharing: Sharing,
     pub(crate) watch: Watch,
     /// True in the phase without faults.
     pub(crate) calm: bool,
@@ -169,7 +184,7 @@ pub(crate) struct World {
     events: u64,
     moment: u32,
     trace_hash: u64,
-    lines: VecDeque<String>,
+    pub(crate) lines: VecDeque<String>,
 }
 
 /// Runs one simulation until its end or its first violation.
@@ -178,6 +193,12 @@ pub fn run(options: Options) -> Report {
     world.open();
     world.play(Millis(options.chaos_ms));
     world.heal();
+    if options.workload == Workload::Sharing {
+        world.complete_sharing();
+        world.check_masters();
+        return world.report();
+    }
+
     world.play(Millis(options.chaos_ms + options.heal_ms / 2));
     for scheduler in &mut world.schedulers {
         // From here on, offers are only counted, so that running tasks can end.
@@ -189,22 +210,33 @@ pub fn run(options: Options) -> Report {
         world.revive(scheduler);
     }
     world.play(Millis(options.chaos_ms + options.heal_ms));
-    world.finish()
+    world.check_masters();
+    world.check_at_rest();
+    world.report()
 }
 
 impl World {
-    fn new(options: Options) -> Self {
-        let schedulers = if options.workload == Workload::Edits { 0 } else { options.schedulers };
+    pub(crate) fn new(options: Options) -> Self {
+        let schedulers = match options.workload {
+            Workload::Frameworks | Workload::Stacks => options.schedulers,
+            Workload::Edits | Workload::Sharing => 0,
+        };
+        let total =
+            if options.workload == Workload::Sharing { sharing::AGENT } else { "cpus:4;mem:4096;disk:1000" };
+
         Self {
             options,
             now: Millis::ZERO,
             rng: Rng::new(options.seed),
             queue: BTreeMap::new(),
             master: Master::default(),
-            hosts: (0..options.agents).map(|_| Host::default()).collect(),
+            hosts: (0..options.agents)
+                .map(|_| Host { total: convert::resources(total), ..Host::default() })
+                .collect(),
             shared_data: FileSystem::new(),
             schedulers: (0..schedulers).map(|_| Scheduler::wanting(4)).collect(),
             editor: Editor::default(),
+            sharing: Sharing::default(),
             watch: Watch::default(),
             calm: false,
             returns: Returns::default(),
@@ -219,7 +251,7 @@ impl World {
         }
     }
 
-    fn open(&mut self) {
+    pub(crate) fn open(&mut self) {
         self.soon(1, 10, Event::Election);
         for agent in 0..self.hosts.len() {
             self.soon(10, 500, Event::Start { agent });
@@ -232,6 +264,7 @@ impl World {
             Workload::Frameworks => {}
             Workload::Stacks => self.soon(10, 1000, Event::UseStacks),
             Workload::Edits => self.soon(10, 1000, Event::EditStack),
+            Workload::Sharing => self.soon(10, 1000, Event::Arrive),
         }
         if self.options.operators {
             self.soon(500, 4000, Event::Operate);
@@ -260,6 +293,10 @@ impl World {
         self.at(Millis(self.now.0 + delay), event);
     }
 
+    pub(crate) fn play_for(&mut self, time: Millis) {
+        self.play(self.now.saturating_add(time));
+    }
+
     fn play(&mut self, end: Millis) {
         while self.watch.violation.is_none() {
             let leader = self.master.leader.as_ref().and_then(|leader| leader.next_wake());
@@ -272,7 +309,7 @@ impl World {
             let event = self.queue.first_key_value().map(|((at, _), _)| *at);
             let wakes = [event, leader, agent.map(|(wake, _)| wake)];
             let Some(next) = wakes.into_iter().flatten().min().map(|next| next.max(self.now)) else {
-                return;
+                break;
             };
             if next > end {
                 break;
@@ -308,7 +345,12 @@ impl World {
         let Some((_, event)) = self.queue.pop_first() else {
             return;
         };
-        self.note_line(&event);
+        // The starts and ends of tasks say more about sharing than the last messages, and cost less to write.
+        let is_recovery = matches!(event, Event::Election | Event::Start { .. });
+        if self.options.workload != Workload::Sharing || self.options.trace || is_recovery {
+            self.note_line(format_args!("{event:?}"));
+        }
+
         match event {
             Event::Commit { term, proposer, command } => self.committed(term, proposer, command),
             Event::QueueFull { term, id } => {
@@ -342,6 +384,8 @@ impl World {
             Event::StreamGone { framework, epoch } => self.stream_gone(framework, epoch),
             Event::Fault => self.fault(),
             Event::Operate => self.operate(),
+            Event::Arrive => self.arrive(),
+            Event::InterruptPreemption { agent } => self.interrupt_preemption(agent),
             Event::UseStacks => self.use_stacks(),
             Event::EditStack => self.edit_stack(),
             Event::Consent { request } => self.send_request(*request),
@@ -350,8 +394,8 @@ impl World {
         }
     }
 
-    fn note_line(&mut self, event: &Event) {
-        let line = format!("{} {event:?}", self.now.0);
+    pub(crate) fn note_line(&mut self, text: fmt::Arguments<'_>) {
+        let line = format!("{} {text}", self.now.0);
         for byte in line.bytes() {
             self.trace_hash = (self.trace_hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         }
@@ -414,24 +458,37 @@ impl World {
         plays.into_iter().collect()
     }
 
-    fn finish(mut self) -> Report {
-        if self.watch.violation.is_none() {
-            let replicas = check_replicas(&self.master.state, self.master.base.as_ref(), &self.master.log)
-                .and_then(|()| self.compare());
-            let replicas = replicas.and_then(|()| handover::play(self.options.seed));
-            let live = check_liveness(&self)
-                .and_then(|()| check_executors(&self))
-                .and_then(|()| check_resources(&self));
-            let known = self.watch.accepted.check(&self.master.state);
-            self.check_index();
-            self.watch.note(replicas.and(known).and(live));
-            match self.options.workload {
-                Workload::Frameworks => {}
-                Workload::Stacks => self.watch.note(self.watch.stacks.check_converged(&self)),
-                Workload::Edits => self.watch.note(check_edits(&self)),
-            }
+    /// Checks the masters' log and state at the end of a run.
+    fn check_masters(&mut self) {
+        if self.watch.violation.is_some() {
+            return;
         }
+
+        self.check_index();
+        self.watch.note(check_replicas(&self.master.state, self.master.base.as_ref(), &self.master.log));
+        self.watch.note(self.watch.accepted.check(&self.master.state));
+    }
+
+    /// Checks the end of a run in which all tasks of frameworks have had time to end.
+    fn check_at_rest(&mut self) {
+        if self.watch.violation.is_some() {
+            return;
+        }
+
+        let replicas = self.compare().and_then(|()| handover::play(self.options.seed));
+        let live =
+            check_liveness(self).and_then(|()| check_executors(self)).and_then(|()| check_resources(self));
+        let converged = match self.options.workload {
+            Workload::Frameworks | Workload::Sharing => Ok(()),
+            Workload::Stacks => self.watch.stacks.check_converged(self),
+            Workload::Edits => check_edits(self),
+        };
+        self.watch.note(replicas.and(live).and(converged));
+    }
+
+    fn report(self) -> Report {
         Report {
+            simulated_ms: self.now.0,
             events: self.events,
             entries: self.master.log.len(),
             terms: self.master.term,
@@ -441,6 +498,7 @@ impl World {
             operations_ended: self.operations_ended,
             silent: self.schedulers.iter().filter(|scheduler| scheduler.is_silent).count(),
             replaced: self.watch.stacks.replaced,
+            preemptions: self.watch.preemptions.count(),
             edits: self.editor.counts,
             trace_hash: self.trace_hash,
             returns: self.returns,

@@ -211,6 +211,7 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
             run.step("simulator with new seeds", || steps::sim(&options))?;
             run.step("simulator with stacks and new seeds", || steps::sim(&with("--stacks")))?;
             run.step("simulator with edits and new seeds", || steps::sim(&with("--edits")))?;
+            run.step("simulator with sharing and new seeds", || steps::sim(&with("--sharing")))?;
             run.step("simulator with known bugs", steps::sim_with_faults)?;
         }
         Part::Turmoil => {

@@ -1,6 +1,6 @@
-//! Tests that the invariants of stacks can fail: each must detect the known bug that removes its rule. A bug
-//! stays enabled until its process ends, so the tests run the program. `cargo xtask verify --full simulator`
-//! runs them.
+//! Tests that the invariants of stacks and of sharing can fail: each must detect the known bug that removes
+//! its rule. A bug stays enabled until its process ends, so the tests run the program.
+//! `cargo xtask verify --full simulator` runs them.
 
 use std::process::Command;
 
@@ -8,6 +8,10 @@ use mesarch_fault_injection::Fault;
 
 fn assert_detected(fault: Fault, invariant: &str) {
     assert_all_detected(&["--stacks", "--operators", "--seeds=200"], fault, &[invariant]);
+}
+
+fn assert_detected_in_sharing(fault: Fault, invariant: &str) {
+    assert_all_detected(&["--sharing", "--seeds=100"], fault, &[invariant]);
 }
 
 fn assert_all_detected(options: &[&str], fault: Fault, invariants: &[&str]) {
@@ -37,6 +41,34 @@ fn changes_without_consent_are_detected() {
     let invariants =
         ["a service loses data only with consent", "data gets a second writer only with consent"];
     assert_all_detected(&["--edits", "--seeds=30"], Fault::IgnoreConsent, &invariants);
+}
+
+#[test]
+fn a_start_beside_victims_is_detected() {
+    assert_detected_in_sharing(Fault::StartBesideVictims, "started tasks never exceed their agent");
+}
+
+#[test]
+fn a_regular_victim_is_detected() {
+    assert_detected_in_sharing(Fault::PreemptRegular, "regular work is never preempted");
+}
+
+#[test]
+fn a_needless_victim_is_detected() {
+    assert_detected_in_sharing(
+        Fault::PreemptAll,
+        "each preemption has a launch or reservation that needed it",
+    );
+}
+
+#[test]
+fn starvation_is_detected() {
+    assert_detected_in_sharing(Fault::NoHolds, "small tasks do not starve a large one");
+}
+
+#[test]
+fn work_that_never_starts_is_detected() {
+    assert_detected_in_sharing(Fault::OpenWorkForgotten, "all work that fits starts");
 }
 
 #[test]

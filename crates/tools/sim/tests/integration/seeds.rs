@@ -53,10 +53,18 @@ fn play_edits(seeds: Range<u64>) {
     assert!(refusals > 20 && consents > 5 && rollbacks > 0 && removals > 0 && restores > 2, "{counts:?}");
 }
 
+/// Runs a seed with competing work, and returns the number of preemptions. Some seeds have drains.
+fn play_sharing(seed: u64, quick: bool) -> usize {
+    let workload = Workload::Sharing;
+    play_with(Options { seed, workload, operators: seed % 8 >= 6, quick, ..Options::default() }).preemptions
+}
+
 #[test]
 #[ignore = "slow"]
 fn equal_seeds_produce_equal_logs() {
-    for (seed, workload) in (1..).zip([Workload::Frameworks, Workload::Stacks, Workload::Edits]) {
+    for (seed, workload) in
+        (1..).zip([Workload::Frameworks, Workload::Stacks, Workload::Edits, Workload::Sharing])
+    {
         let options = Options { seed, workload, quick: true, ..Options::default() };
         let first = run(options);
         let second = run(options);
@@ -74,6 +82,12 @@ fn clusters_survive_random_faults() {
     for seed in 0..4 {
         play(seed);
     }
+}
+
+#[test]
+fn shared_clusters_preempt_only_as_needed_and_complete_their_work() {
+    let preemptions: usize = (1..7).map(|seed| play_sharing(seed, true)).sum();
+    assert!(preemptions > 5, "only {preemptions} preemptions");
 }
 
 #[test]
@@ -125,6 +139,13 @@ mod long {
         for seed in 4..200 {
             play(seed);
         }
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn shared_clusters_keep_their_rules_with_more_seeds() {
+        let preemptions: usize = (7..200).map(|seed| play_sharing(seed, false)).sum();
+        assert!(preemptions > 200, "only {preemptions} preemptions");
     }
 
     #[test]

@@ -1,0 +1,224 @@
+//! A cluster that a test controls step by step.
+
+use mesarch_state::{
+    Command,
+    command::{SetPolicy, SetPriorities, SetWeights},
+};
+use mesarch_types::{Millis, Priority, Quantities, Role, Weight};
+
+use super::{AGENT, StartedTask, Work, quantities};
+use crate::{
+    convert,
+    world::{Options, Workload, World},
+};
+
+/// The longest wait for a start, in seconds.
+const WAIT_SECONDS_MAX: u64 = 200;
+/// Number of seeds of which a median is taken.
+const SEEDS: u64 = 3;
+
+/// A cluster in virtual time, with the default timers and without random faults.
+///
+/// Methods that let time pass panic if an invariant is violated. During any panic, the cluster prints the
+/// progress of all work and its last events.
+pub struct Cluster {
+    world: World,
+}
+
+impl Cluster {
+    /// Starts a cluster with this number of agents of 4 CPUs.
+    pub fn new(agents: usize) -> Self {
+        Self::with_agents(0, &vec![AGENT; agents])
+    }
+
+    /// Starts a cluster whose agents have these resources.
+    pub fn with_agents(seed: u64, agents: &[&str]) -> Self {
+        let mut world = World::new(Options {
+            // Odd seeds have shorter timers.
+            seed: seed * 2,
+            agents: agents.len(),
+            workload: Workload::Sharing,
+            quick: true,
+            ..Options::default()
+        });
+        for (host, total) in world.hosts.iter_mut().zip(agents) {
+            host.total = convert::resources(total);
+        }
+        world.calm = true;
+        world.open();
+
+        let mut cluster = Self { world };
+        cluster.run(2);
+        cluster
+    }
+
+    /// Plays a case on four agents with several seeds, and panics if the median of its results exceeds `max`.
+    #[track_caller]
+    pub fn assert_median(max: f64, case: impl Fn(&mut Self) -> f64) {
+        let mut results = Vec::new();
+        for seed in 0..SEEDS {
+            let mut cluster = Self::with_agents(seed, &[AGENT; 4]);
+            results.push(case(&mut cluster));
+
+            // A majority on one side of the bound decides, so the remaining seeds need not run.
+            let within = results.iter().filter(|result| **result <= max).count() as u64;
+            if within > SEEDS / 2 {
+                return;
+            }
+            let above = results.len() as u64 - within;
+            assert!(above <= SEEDS / 2, "the median of {SEEDS} seeds exceeds {max}: {results:?}");
+        }
+    }
+
+    // Settings.
+
+    /// Replaces the quota of a role by a limit, such as `cpus:8`.
+    pub fn set_limit(&mut self, role: &str, limit: &str) {
+        self.world.set_quota(role, Quantities::default(), quantities(limit));
+    }
+
+    /// Replaces the quota of a role by a guarantee.
+    pub fn set_guarantee(&mut self, role: &str, guarantee: &str) {
+        self.world.set_quota(role, quantities(guarantee), Quantities::default());
+    }
+
+    /// Sets the weight of a role.
+    pub fn set_weight(&mut self, role: &str, weight: u64) {
+        let weight = Weight::from_thousandths(weight * 1000).expect("tests use valid weights");
+        self.world.order(Command::SetWeights(SetWeights { weights: vec![(Role::from(role), weight)] }));
+    }
+
+    /// Sets the priority of a role, and selects the policy that uses it.
+    pub fn set_priority(&mut self, role: &str, priority: i32) {
+        let roles = vec![(Role::from(role), Priority::stored(priority))];
+        self.world.order(Command::SetPolicy(SetPolicy { name: "priority".into() }));
+        self.world.order(Command::SetPriorities(SetPriorities { roles, frameworks: Vec::new() }));
+    }
+
+    // Events.
+
+    /// Submits work, and returns at once.
+    pub fn submit(&mut self, work: Work) {
+        self.world.submit(work);
+    }
+
+    /// Submits work for which there is room, and waits until it runs.
+    #[track_caller]
+    pub fn start(&mut self, work: Work) {
+        self.submit(work);
+        self.run(4);
+
+        let expected = if work.is_stream() { 1 } else { work.tasks as usize };
+        assert!(self.started(work.name) >= expected, "{} has not started", work.name);
+    }
+
+    /// Lets time pass.
+    #[track_caller]
+    pub fn run(&mut self, seconds: u64) {
+        self.world.play_for(Millis::from_secs(seconds));
+        if let Some(violation) = &self.world.watch.violation {
+            panic!("{violation}");
+        }
+    }
+
+    /// Cuts the power of the agent with the first running task of some work. The agent never returns.
+    pub fn lose_agent_of(&mut self, name: &str) {
+        let task = self.world.sharing.tasks_of(name).find(|task| task.is_running());
+        let agent = task.expect("the work has a running task").agent;
+        self.world.lose_power(agent);
+    }
+
+    /// Kills the leader. Another one is elected within 3 s.
+    pub fn fail_over(&mut self) {
+        self.world.leader_dies();
+    }
+
+    // Measurements that let time pass.
+
+    /// Waits for the next start of a task of some work. Returns the seconds until then, or infinity.
+    #[track_caller]
+    pub fn seconds_until_start(&mut self, name: &str) -> f64 {
+        let began = self.world.now;
+        let earlier = self.started(name);
+        for _ in 0..WAIT_SECONDS_MAX {
+            self.run(1);
+            if let Some(task) = self.world.sharing.tasks_of(name).nth(earlier) {
+                return task.started.saturating_sub(began).0 as f64 / 1000.0;
+            }
+        }
+        f64::INFINITY
+    }
+
+    /// Returns the mean fraction of all CPUs that no task uses in the next `seconds`.
+    #[track_caller]
+    pub fn idle_fraction(&mut self, seconds: u64) -> f64 {
+        1.0 - self.used_fraction(seconds, |_| true)
+    }
+
+    /// Returns the mean fraction of all CPUs that some work uses in the next `seconds`.
+    #[track_caller]
+    pub fn share(&mut self, name: &str, seconds: u64) -> f64 {
+        self.used_fraction(seconds, |task| task.work.name == name)
+    }
+
+    #[track_caller]
+    fn used_fraction(&mut self, seconds: u64, counts: impl Fn(&StartedTask) -> bool) -> f64 {
+        let began = self.world.now;
+        self.run(seconds);
+
+        let mut cpu_ms = 0;
+        for task in &self.world.sharing.tasks {
+            if counts(task) {
+                let time = task.ended.unwrap_or(self.world.now).saturating_sub(task.started.max(began));
+                cpu_ms += time.0 * u64::from(task.work.cpus);
+            }
+        }
+        let cpus: f64 = self.world.hosts.iter().map(|host| host.total.size_of("cpus").to_f64()).sum();
+        cpu_ms as f64 / (cpus * seconds as f64 * 1000.0)
+    }
+
+    // Counts.
+
+    /// Number of tasks of some work that have started on a host.
+    pub fn started(&self, name: &str) -> usize {
+        self.world.sharing.tasks_of(name).count()
+    }
+
+    /// Number of tasks of some work that run on a host.
+    pub fn running(&self, name: &str) -> usize {
+        self.world.sharing.running(name)
+    }
+
+    /// Number of tasks of some work that have run to their end.
+    pub fn finished(&self, name: &str) -> usize {
+        self.world.sharing.finished(name)
+    }
+
+    /// Number of tasks of some work that the masters have launched, and that have not ended.
+    pub fn active(&self, name: &str) -> usize {
+        let frameworks = self.world.sharing.by_framework.iter().filter(|(_, work)| work.name == name);
+        let tasks = frameworks.flat_map(|(framework, _)| self.world.master.state.tasks_of(framework));
+        tasks.filter(|task| !task.state.is_terminal()).count()
+    }
+
+    /// Number of victims. An executor with its tasks counts as one.
+    pub fn preemptions(&self) -> usize {
+        self.world.watch.preemptions.count()
+    }
+
+    /// The name of the work of each task, in the order of their starts.
+    pub fn start_order(&self) -> Vec<&'static str> {
+        self.world.sharing.tasks.iter().map(|task| task.work.name).collect()
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for line in &self.world.lines {
+                eprintln!("  {line}");
+            }
+            eprintln!("{}", self.world.describe_work());
+        }
+    }
+}
