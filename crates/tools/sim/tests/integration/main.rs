@@ -3,3 +3,4 @@
 #[cfg(feature = "faults")]
 mod faults;
 mod seeds;
+mod sharing;

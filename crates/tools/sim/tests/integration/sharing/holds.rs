@@ -1,0 +1,146 @@
+//! Holds let large tasks start among small ones, and waste little.
+
+use mesarch_sim::sharing::{Cluster, Kind, OfferAnswer, Work};
+
+use super::{assert_at_most, blockers, large};
+
+#[test]
+fn a_large_task_starts_beside_a_stream_under_the_same_limit() {
+    Cluster::assert_median(64.0, |cluster| {
+        cluster.set_limit("a", "cpus:8");
+        cluster.submit(Work::stream("stream", "a"));
+        cluster.run(40);
+        cluster.submit(large("a"));
+        cluster.seconds_until_start("large")
+    });
+}
+
+#[test]
+fn a_large_task_starts_although_the_order_of_the_roles_keeps_changing() {
+    Cluster::assert_median(92.0, |cluster| {
+        // The service has about the share of each stream.
+        cluster.start(Work { cpus: 3, ..Work::service("web", "a") });
+        for role in ["b", "c", "d", "e"] {
+            cluster.submit(Work::stream(role, role));
+        }
+        cluster.run(40);
+        cluster.submit(large("a"));
+        cluster.seconds_until_start("large")
+    });
+}
+
+#[test]
+fn a_large_task_with_the_top_priority_starts_among_short_tasks() {
+    Cluster::assert_median(20.0, |cluster| {
+        cluster.set_priority("a", 10);
+        cluster.submit(Work { seconds: (5, 7), ..Work::stream("stream", "b") });
+        cluster.run(10);
+        cluster.submit(large("a"));
+        cluster.seconds_until_start("large")
+    });
+}
+
+#[test]
+fn a_guarantee_in_pieces_is_gathered_on_one_agent() {
+    Cluster::assert_median(52.0, |cluster| {
+        cluster.set_guarantee("a", "cpus:4");
+        // The memory leaves one CPU of each agent idle.
+        cluster.submit(Work { mem: 1200, ..Work::stream("stream", "b") });
+        cluster.run(15);
+        cluster.submit(Work { kind: Kind::Job, ..large("a") });
+        cluster.seconds_until_start("large")
+    });
+}
+
+#[test]
+fn a_hold_survives_failovers() {
+    let mut cluster = Cluster::new(1);
+    cluster.submit(Work::stream("stream", "b"));
+    cluster.run(20);
+    cluster.submit(Work { kind: Kind::Job, ..large("a") });
+    cluster.run(18);
+
+    // No further leader stays long enough to grant a hold of its own.
+    for _ in 0..7 {
+        cluster.fail_over();
+        cluster.run(9);
+    }
+    assert_eq!(cluster.started("large"), 1);
+}
+
+#[test]
+fn the_replacement_of_an_instance_does_not_wait_behind_a_hopeless_hold() {
+    Cluster::assert_median(22.0, |cluster| {
+        cluster.start(Work::service("web", "a"));
+        cluster.start(blockers(4));
+        cluster.submit(Work::stream("stream", "b"));
+        cluster.run(15);
+        cluster.submit(large("a"));
+        cluster.run(20);
+        cluster.lose_agent_of("web");
+        cluster.seconds_until_start("web")
+    });
+}
+
+#[test]
+fn a_hopeless_task_leaves_little_idle() {
+    let mut cluster = Cluster::new(8);
+    cluster.start(blockers(8));
+    cluster.start(Work::stream("stream", "b"));
+    cluster.submit(large("a"));
+
+    assert_at_most(cluster.idle_fraction(200), 0.10);
+}
+
+#[test]
+fn frameworks_that_decline_their_holds_leave_little_idle() {
+    let mut cluster = Cluster::new(8);
+    cluster.start(Work::stream("stream", "b"));
+    for name in ["first", "second", "third", "fourth"] {
+        cluster.submit(Work { name, answer: OfferAnswer::DeclineAndRevive, ..large("a") });
+    }
+
+    assert_at_most(cluster.idle_fraction(200), 0.22);
+}
+
+/// YARN-4270.
+#[test]
+fn the_holds_of_a_team_take_one_agent_at_a_time() {
+    let mut cluster = Cluster::new(4);
+    cluster.start(blockers(4));
+    cluster.start(Work::stream("stream", "b"));
+    for (name, role) in [("first", "a"), ("second", "a/x"), ("third", "a/y"), ("fourth", "a/z")] {
+        cluster.submit(Work { name, ..large(role) });
+    }
+
+    // One agent has 3 of the 16 CPUs to give. The rest of the bound is for the gaps between tasks.
+    for _ in 0..12 {
+        assert_at_most(cluster.idle_fraction(10), 0.25);
+    }
+}
+
+/// Returns the share that a late stream of long tasks in the role `a` reaches beside one in `b`.
+fn share_of_late_stream(cluster: &mut Cluster) -> f64 {
+    cluster.start(Work { seconds: (100, 200), ..Work::stream("early", "b") });
+    cluster.submit(Work { seconds: (100, 200), ..Work::stream("late", "a") });
+    cluster.run(200);
+    cluster.share("late", 300)
+}
+
+#[test]
+fn holds_do_not_change_the_effect_of_weights() {
+    let mut cluster = Cluster::new(4);
+    cluster.set_weight("a", 3);
+
+    let share = share_of_late_stream(&mut cluster);
+    assert!((0.70..=0.80).contains(&share), "the share is {share}");
+}
+
+#[test]
+fn holds_do_not_change_the_effect_of_priorities() {
+    let mut cluster = Cluster::new(4);
+    cluster.set_priority("a", 10);
+
+    let share = share_of_late_stream(&mut cluster);
+    assert!(share > 0.97, "the share is {share}");
+}
