@@ -266,7 +266,7 @@ impl AllocatorIndex {
                     self.offer_issued(offer, now);
                 }
             }
-            Change::OfferRemoved { offer, framework } => {
+            Change::OfferRemoved { offer, framework, .. } => {
                 self.allocator.offer_ended(offer);
                 self.allocator.end_served_waits(framework, now);
             }

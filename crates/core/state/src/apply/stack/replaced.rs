@@ -11,7 +11,7 @@
 use mesarch_types::AgentId;
 
 use crate::{
-    allocation_policy::{Direction, counted},
+    allocation_policy::{Direction, counted_for},
     apply_context::ApplyContext,
     change::Change,
     model::{
@@ -31,7 +31,8 @@ impl ApplyContext<'_> {
                 continue;
             }
 
-            let quota = (task.role.clone(), counted(&task.spec.resources.without_allocation()));
+            let quota =
+                (task.role.clone(), counted_for(&task.role, &task.spec.resources.without_allocation()));
             self.edit_replaced(&instance.agent, |agent| {
                 agent.replaced.insert((stack.framework.clone(), id.clone()), quota);
             });
