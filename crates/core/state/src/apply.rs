@@ -27,12 +27,12 @@ mod term;
 mod termination;
 mod unreachable;
 mod update;
-pub(crate) mod victims;
+mod victims;
 
 pub(crate) use agent_admin::GONE_AGENTS_MAX;
 pub use restore::DroppedRequests;
-pub(crate) use take_back::Claimant;
 pub(crate) use unreachable::forgetting_hash;
+pub(crate) use victims::Beneficiary;
 
 #[cfg(test)]
 mod tests;

@@ -10,7 +10,7 @@ use mesarch_types::{AgentId, CommandStamp, Epoch, FrameworkId, OfferId, TaskId, 
 
 use crate::{
     allocation_policy::Direction,
-    apply::Claimant,
+    apply::Beneficiary,
     change::{Change, Holding, Released},
     command::{ExecutorKey, OutboxPosition},
     effect::Effect,
@@ -31,7 +31,7 @@ pub(crate) struct ApplyContext<'a> {
     /// Draining agents that may have lost their last task. See [`ApplyContext::settle_drains`].
     pub(crate) emptied: Vec<AgentId>,
     /// Agents whose borrowers may no longer fit. See [`ApplyContext::take_back`].
-    pub(crate) claims: BTreeMap<AgentId, Option<Claimant>>,
+    pub(crate) claims: BTreeMap<AgentId, Option<Beneficiary>>,
 }
 
 /// Tells whether a framework is notified when its offer ends.

@@ -4,7 +4,7 @@
 //! refused, and no other work can take the freed room.
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{AgentId, FrameworkId, Resource, Resources, Role};
+use mesarch_types::{AgentId, Resource, Resources};
 
 use super::victims::Beneficiary;
 use crate::{
@@ -13,19 +13,12 @@ use crate::{
     model::Holder,
 };
 
-/// The regular work for which a command takes resources of an agent.
-pub(crate) struct Claimant {
-    role: Role,
-    /// `None` for a reservation.
-    framework: Option<FrameworkId>,
-}
-
 impl ApplyContext<'_> {
     /// Records that a holder uses more of an agent with borrowers.
     pub(crate) fn claim_used(&mut self, id: &AgentId, (framework, role): &Holder) {
-        let claimant = self.claims.entry(id.clone()).or_default();
+        let beneficiary = self.claims.entry(id.clone()).or_default();
         if !role.is_preemptible() {
-            *claimant = Some(Claimant { role: role.clone(), framework: Some(framework.clone()) });
+            *beneficiary = Some(Beneficiary { role: role.clone(), framework: Some(framework.clone()) });
         }
     }
 
@@ -35,7 +28,7 @@ impl ApplyContext<'_> {
         let made = total.saturating_sub(&agent.total());
         let role = made.iter().find_map(Resource::reserved_role).cloned();
         if let Some(role) = role {
-            self.claims.insert(id.clone(), Some(Claimant { role, framework: None }));
+            self.claims.insert(id.clone(), Some(Beneficiary { role, framework: None }));
         }
     }
 
@@ -49,16 +42,16 @@ impl ApplyContext<'_> {
             }
         }
 
-        for (id, claimant) in claims {
+        for (id, beneficiary) in claims {
             let Some(agent) = self.state.agent(&id) else { continue };
             for offer in self.state.displaced_offers(agent) {
                 self.withdraw_offer(&offer, Rescind::Announced);
             }
-            self.preempt_displaced(&id, claimant);
+            self.preempt_displaced(&id, beneficiary.as_ref());
         }
     }
 
-    fn preempt_displaced(&mut self, id: &AgentId, claimant: Option<Claimant>) {
+    fn preempt_displaced(&mut self, id: &AgentId, beneficiary: Option<&Beneficiary>) {
         let Some(agent) = self.state.agent(id) else { return };
         let victims = self.state.victims_of(agent, &Resources::default());
         if victims.is_empty() {
@@ -78,8 +71,6 @@ impl ApplyContext<'_> {
             tasks.extend(all.filter(|task| !task.role.is_preemptible()).map(|task| task.key()));
         }
 
-        let claimant = claimant.unwrap_or_else(|| Claimant { role: Role::any(), framework: None });
-        let beneficiary = Beneficiary { role: &claimant.role, framework: claimant.framework.as_ref() };
         for key in &executors {
             self.preempt_executor(key, beneficiary);
         }

@@ -21,16 +21,15 @@ use crate::{
 const NAME_CHARS_MAX: usize = 100;
 
 /// The regular work for which a victim makes room.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Beneficiary<'a> {
-    pub(crate) role: &'a Role,
-    /// `None` for a reservation by an operator.
-    pub(crate) framework: Option<&'a FrameworkId>,
+pub(crate) struct Beneficiary {
+    pub(super) role: Role,
+    /// `None` for a reservation.
+    pub(super) framework: Option<FrameworkId>,
 }
 
 impl ApplyContext<'_> {
     /// Preempts a task. If it has an executor, that ends too, with all its tasks.
-    pub(crate) fn preempt_task(&mut self, key: &TaskKey, beneficiary: Beneficiary<'_>) {
+    pub(crate) fn preempt_task(&mut self, key: &TaskKey, beneficiary: Option<&Beneficiary>) {
         let Some(task) = self.state.tasks.get(key).filter(|task| !task.state.is_terminal()) else { return };
         let executor = task.executor_key();
         let message = self.state.preemption_message(&task.role, beneficiary);
@@ -42,7 +41,7 @@ impl ApplyContext<'_> {
     }
 
     /// Preempts an executor with all its tasks, if it has any.
-    pub(crate) fn preempt_executor(&mut self, key: &ExecutorKey, beneficiary: Beneficiary<'_>) {
+    pub(crate) fn preempt_executor(&mut self, key: &ExecutorKey, beneficiary: Option<&Beneficiary>) {
         let Some(executor) = self.state.executors.get(key).filter(|known| !known.is_victim()) else { return };
         let tasks = executor.tasks.clone();
         let message = self.state.preemption_message(&executor.role, beneficiary);
@@ -112,11 +111,15 @@ fn cancel_preemption(task: &mut Task) {
 impl State {
     /// Says for whom a victim in the role `victim` makes room. Every reader of the task sees the text, so it
     /// has no names from other teams, and none at all if ACLs could hide them.
-    fn preemption_message(&self, victim: &Role, beneficiary: Beneficiary<'_>) -> Arc<str> {
+    fn preemption_message(&self, victim: &Role, beneficiary: Option<&Beneficiary>) -> Arc<str> {
+        // The agent has returned with fewer resources, or with a borrower that the masters did not count.
+        let Some(Beneficiary { role, framework }) = beneficiary else {
+            return "Preempted because its agent no longer has enough idle resources".into();
+        };
+
         let is_visible =
             |role: &Role| self.security.teams.is_empty() || role.top_level() == victim.top_level();
-        let role = beneficiary.role;
-        let framework = beneficiary.framework.and_then(|id| self.framework(id));
+        let framework = framework.as_ref().and_then(|id| self.framework(id));
 
         let whom = if self.security.acls.is_some() {
             "regular work".to_owned()

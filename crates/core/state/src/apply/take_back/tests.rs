@@ -50,6 +50,10 @@ impl Cluster {
         self.accept(offer, &[spec]);
     }
 
+    fn message(&self, id: &str) -> &str {
+        self.world.state.task(&self.framework, &id.into()).unwrap().preemption.as_deref().unwrap()
+    }
+
     fn victims(&self) -> Vec<&str> {
         self.world.state.tasks().filter(|task| task.is_victim()).map(|task| task.spec.id.as_str()).collect()
     }
@@ -127,6 +131,7 @@ fn regular_work_is_never_preempted_even_if_its_agent_shrinks() {
         nonce: None,
     }));
     assert_eq!(cluster.victims(), ["borrower"]);
+    assert!(cluster.message("borrower").contains("its agent no longer has"));
 }
 
 /// Volcano 5994.

@@ -39,7 +39,7 @@ fn ended(effects: &[Effect]) -> Vec<String> {
 fn preempt(world: &mut World, framework: &FrameworkId, task: &str) -> Vec<String> {
     let at = world.at();
     let mut context = ApplyContext::new(&mut world.state, at);
-    context.preempt_task(&(framework.clone(), task.into()), Beneficiary { role: &role(), framework: None });
+    context.preempt_task(&(framework.clone(), task.into()), None);
     let ids = ended(&context.effects);
     assert_eq!(check(&world.state), Ok(()));
     ids
@@ -68,7 +68,7 @@ fn an_idle_executor_can_be_a_victim() {
     let key = ExecutorKey { framework, agent, executor: "e".into() };
     let at = world.at();
     let mut context = ApplyContext::new(&mut world.state, at);
-    context.preempt_executor(&key, Beneficiary { role: &role(), framework: None });
+    context.preempt_executor(&key, None);
     assert_eq!(ended(&context.effects), ["e"]);
     assert!(world.state.executor(&key).unwrap().is_victim());
 }
@@ -100,8 +100,10 @@ fn the_message_has_only_names_that_the_owner_may_know() {
     let mut world = World::new();
     let framework = world.framework();
     let whom = |state: &State, victim: &str| {
-        let beneficiary = Beneficiary { role: &role(), framework: Some(&framework) };
-        state.preemption_message(&Role::from(victim), beneficiary).replace("Preempted to make room for ", "")
+        let beneficiary = Beneficiary { role: role(), framework: Some(framework.clone()) };
+        state
+            .preemption_message(&Role::from(victim), Some(&beneficiary))
+            .replace("Preempted to make room for ", "")
     };
     assert_eq!(whom(&world.state, "lab/preemptible"), "'name' in the role eng");
 
