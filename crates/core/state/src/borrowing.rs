@@ -30,6 +30,10 @@ impl Borrower<'_> {
         Resources::sum(of_tasks.chain(of_executor)).without_allocation()
     }
 
+    fn roles(&self) -> impl Iterator<Item = &Role> {
+        self.tasks.iter().map(|task| &task.role).chain(self.executor.map(|executor| &executor.role))
+    }
+
     fn first_launch(&self) -> Option<LaunchId> {
         let of_tasks = self.tasks.iter().map(|task| task.launch).min();
         of_tasks.or(self.executor.map(|executor| executor.launch))
@@ -123,16 +127,19 @@ impl State {
     /// Returns the borrowers that must end if regular work also uses `launch` on the agent. Earlier victims
     /// are ending already, and are left out.
     ///
-    /// The oldest borrowers that still fit are spared, so no victim would fit beside them.
+    /// The oldest borrowers that still fit are spared, so no victim would fit beside them. The work of a team
+    /// that may not borrow fits nowhere.
     pub fn victims_of(&self, agent: &Agent, launch: &Resources) -> Vec<Borrower<'_>> {
         if !agent.has_borrowers() {
             return Vec::new();
         }
 
+        let is_forbidden = |role: &Role| self.security.forbids_borrowing(role);
         let unused = without(&agent.total().filter(is_plain), agent.ledger.used());
         let mut room = unused.saturating_sub(&launch.without_allocation());
         // A sum hides a port with two users, which overcommits the ledger.
         if !agent.borrowed.is_overcommitted()
+            && !agent.borrowed.used().keys().any(|(_, role)| is_forbidden(role))
             && room.contains(&Resources::sum(agent.borrowed.used().values()))
         {
             return Vec::new();
@@ -144,8 +151,9 @@ impl State {
 
         let mut victims = Vec::new();
         for borrower in borrowers {
+            let may_stay = !borrower.roles().any(is_forbidden) && !on(Fault::PreemptAll);
             match room.checked_sub(&borrower.resources()) {
-                Some(rest) if !on(Fault::PreemptAll) => room = rest,
+                Some(rest) if may_stay => room = rest,
                 _ => victims.push(borrower),
             }
         }
@@ -191,10 +199,7 @@ impl State {
         all.extend(by_executor.into_values());
 
         // ACCEPT keeps the two kinds of work in different executors, but an inventory may claim otherwise.
-        all.retain(|borrower| {
-            borrower.executor.is_none_or(|executor| executor.role.is_preemptible())
-                && borrower.tasks.iter().all(|task| task.role.is_preemptible())
-        });
+        all.retain(|borrower| borrower.roles().all(Role::is_preemptible));
         all
     }
 }

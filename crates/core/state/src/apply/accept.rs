@@ -263,6 +263,7 @@ impl ApplyContext<'_> {
             let message = format!("More than {LAUNCHES_PER_COMMAND_MAX} tasks in one ACCEPT");
             return Err(Rejection::new(LaunchRefusal::Invalid, message));
         };
+        self.check_may_borrow(&offered.role)?;
         self.check_team_share(offered)?;
 
         let spec = with_volumes_of(spec, &offered.remaining);
@@ -281,6 +282,20 @@ impl ApplyContext<'_> {
             self.effect(Effect::RunTask { agent, framework, task, launch });
         }
         Ok(launch)
+    }
+
+    /// Rejects preemptible tasks of a team without that permission, which it may have lost since the offer.
+    pub(super) fn check_may_borrow(&self, role: &Role) -> Result<(), Rejection> {
+        if !self.state.security.forbids_borrowing(role) {
+            return Ok(());
+        }
+
+        let team = role.top_level();
+        let message = format!(
+            "The team {team} may not borrow; an administrator allows that with \
+             `mesarch team add {team} --preemptible`"
+        );
+        Err(Rejection::new(LaunchRefusal::Unauthorized, message))
     }
 
     /// Rejects further tasks of a team whose tasks take too much memory on the masters. Quota does not limit

@@ -70,6 +70,7 @@ impl ApplyContext<'_> {
             specs.into_iter().map(|spec| super::accept::with_volumes_of(spec, &offered.remaining)).collect();
         let first = first_position(first, specs.len())?;
 
+        self.check_may_borrow(&offered.role)?;
         self.check_team_share(offered)?;
         self.check_ids(offered, &specs)?;
         let executor = specs.first().and_then(|spec| spec.executor.as_ref());

@@ -8,14 +8,14 @@ use std::sync::Arc;
 
 use imbl::Vector;
 use mesarch_types::{
-    AgentId, Millis, Resource, Role,
+    AgentId, Millis, Resource,
     acl::Acls,
     team::{Team, unix_users_for},
 };
 
 use crate::{
     apply_context::ApplyContext,
-    command::{RequestKill, SecurityChange},
+    command::SecurityChange,
     model::{
         AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
         NodeIdStatus, REMOVED_NAMES_MAX, Revocation, SECRETS_MAX, Security, StoredJoinToken, StoredSecret,
@@ -36,8 +36,12 @@ impl ApplyContext<'_> {
             if let SecurityChange::RemoveUser(name) = &change { Some(name.clone()) } else { None };
         let removed_team =
             if let SecurityChange::RemoveTeam(name) = &change { Some(name.clone()) } else { None };
-        let former_borrower =
-            if let SecurityChange::SetBorrowing(name, false) = &change { Some(name.clone()) } else { None };
+        let may_forbid_borrowing = matches!(
+            change,
+            SecurityChange::SetBorrowing(_, false)
+                | SecurityChange::AddTeam { .. }
+                | SecurityChange::AddInheritingTeam { .. }
+        );
 
         if let Err(error) = self.change_security(&mut security, change) {
             return Outcome::Denied(error.into());
@@ -50,28 +54,10 @@ impl ApplyContext<'_> {
         if let Some(name) = &removed_team {
             self.remove_stacks_of_team(name);
         }
-        if let Some(name) = &former_borrower {
-            self.end_borrowing(name);
+        if may_forbid_borrowing {
+            self.review_all_borrowers();
         }
         Outcome::Done
-    }
-
-    /// Kills the preemptible tasks and executors of a team. They would otherwise exceed its quota for ever.
-    fn end_borrowing(&mut self, team: &str) {
-        let is_borrower = |role: &Role| role.is_preemptible() && role.top_level() == team;
-        let before = self.state.clone();
-
-        // These requests fail only for work that no longer exists.
-        for task in before.tasks().filter(|task| is_borrower(&task.role) && task.kill.is_none()) {
-            let framework = task.framework.clone();
-            let task = task.spec.id.clone();
-            let _ = self.request_kill(RequestKill { framework, task, agent: None, policy: None });
-        }
-        for (key, executor) in &before.executors {
-            if is_borrower(&executor.role) {
-                let _ = self.request_shutdown(key.clone());
-            }
-        }
     }
 
     fn change_security(&self, security: &mut Security, change: SecurityChange) -> Result<(), SecurityError> {

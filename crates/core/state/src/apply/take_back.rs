@@ -32,6 +32,13 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Makes [`Self::take_back`] visit every agent with borrowers.
+    pub(super) fn review_all_borrowers(&mut self) {
+        for agent in self.state.agents().filter(|agent| agent.has_borrowers()) {
+            self.claims.entry(agent.id.clone()).or_default();
+        }
+    }
+
     /// Rescinds the preemptible offers and preempts the borrowers that no longer fit on their agents.
     pub(crate) fn take_back(&mut self) {
         let mut claims = std::mem::take(&mut self.claims);

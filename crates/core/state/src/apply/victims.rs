@@ -112,6 +112,10 @@ impl State {
     /// Says for whom a victim in the role `victim` makes room. Every reader of the task sees the text, so it
     /// has no names from other teams, and none at all if ACLs could hide them.
     fn preemption_message(&self, victim: &Role, beneficiary: Option<&Beneficiary>) -> Arc<str> {
+        if self.security.forbids_borrowing(victim) {
+            return format!("Preempted because the team {} may no longer borrow", victim.top_level()).into();
+        }
+
         // The agent has returned with fewer resources, or with a borrower that the masters did not count.
         let Some(Beneficiary { role, framework }) = beneficiary else {
             return "Preempted because its agent no longer has enough idle resources".into();

@@ -206,7 +206,7 @@ pub enum SecurityChange {
     /// Allows or forbids a team to run tasks on the network of an agent.
     #[n(29)]
     SetAgentNetwork(#[n(0)] String, #[n(1)] bool),
-    /// Allows a team to use preemptible roles, or forbids it and kills the work in these roles.
+    /// Allows a team to use preemptible roles, or forbids it and preempts the work in these roles.
     #[n(30)]
     SetBorrowing(#[n(0)] String, #[n(1)] bool),
 }

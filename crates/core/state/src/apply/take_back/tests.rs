@@ -20,7 +20,18 @@ struct Cluster {
 
 impl Cluster {
     fn new(total: &str) -> Self {
+        Self::in_world(World::new(), total)
+    }
+
+    /// Like [`Self::new`], and [`REGULAR`] is a team that may borrow.
+    fn with_team(total: &str) -> Self {
         let mut world = World::new();
+        world.apply(Command::Secure(SecurityChange::AddTeam { name: REGULAR.into(), unix_user: None }));
+        world.apply(set_borrowing(true));
+        Self::in_world(world, total)
+    }
+
+    fn in_world(mut world: World, total: &str) -> Self {
         let spec = AgentSpec { total: resources(total), ..agent_spec() };
         world.apply(Command::RegisterAgent(RegisterAgent { nonce: [1; 16], spec, link: link(1) }));
         let agent = world.state.agents().next().unwrap().id.clone();
@@ -57,6 +68,10 @@ impl Cluster {
     fn victims(&self) -> Vec<&str> {
         self.world.state.tasks().filter(|task| task.is_victim()).map(|task| task.spec.id.as_str()).collect()
     }
+}
+
+fn set_borrowing(may_borrow: bool) -> Command {
+    Command::Secure(SecurityChange::SetBorrowing(REGULAR.into(), may_borrow))
 }
 
 fn refused(refusal: LaunchRefusal) -> Outcome {
@@ -217,6 +232,33 @@ fn a_borrower_that_returns_to_a_used_agent_is_preempted() {
 
     cluster.world.attach(&cluster.agent, Some(inventory));
     assert_eq!(cluster.victims(), ["unknown"]);
+}
+
+#[test]
+fn a_team_that_loses_its_permission_is_preempted_and_cannot_use_its_offers() {
+    let mut cluster = Cluster::with_team("cpus:4");
+    for (role, id) in [(REGULAR, "regular"), (BORROWER, "own"), (OTHER_BORROWER, "other")] {
+        cluster.launch(role, id, "cpus:1");
+    }
+    let offer = cluster.offer(BORROWER, "cpus:1").unwrap();
+
+    cluster.world.apply(set_borrowing(false));
+    assert_eq!(cluster.victims(), ["own"]);
+    assert_eq!(cluster.message("own"), "Preempted because the team eng may no longer borrow");
+    assert_eq!(cluster.accept(offer, &[task("late", "cpus:1")]), refused(LaunchRefusal::Unauthorized));
+}
+
+#[test]
+fn a_borrower_that_returns_without_a_permission_is_preempted() {
+    let mut cluster = Cluster::with_team("cpus:4");
+    cluster.launch(BORROWER, "away", "cpus:1");
+    cluster.world.record(&cluster.framework, "away", TaskState::Running, 1);
+    let inventory = cluster.world.inventory(&cluster.agent);
+    cluster.world.give_up(&cluster.agent);
+
+    cluster.world.apply(set_borrowing(false));
+    cluster.world.attach(&cluster.agent, Some(inventory));
+    assert_eq!(cluster.victims(), ["away"]);
 }
 
 #[test]

@@ -108,6 +108,7 @@ fn the_message_has_only_names_that_the_owner_may_know() {
     assert_eq!(whom(&world.state, "lab/preemptible"), "'name' in the role eng");
 
     world.apply(Command::Secure(SecurityChange::AddTeam { name: "lab".into(), unix_user: None }));
+    world.apply(Command::Secure(SecurityChange::SetBorrowing("lab".into(), true)));
     assert_eq!(whom(&world.state, "lab/preemptible"), "regular work of another role");
     assert_eq!(whom(&world.state, "eng/preemptible"), "'name' in the role eng");
 
