@@ -144,7 +144,7 @@ impl State {
         if !self.security.teams.contains_key(team) {
             return usize::MAX;
         }
-        crate::model::TASK_BYTES_PER_TEAM_MAX.saturating_sub(self.task_sizes.of(team))
+        crate::model::TASK_BYTES_PER_TEAM_MAX.saturating_sub(self.task_sizes.of(role))
     }
 
     /// Returns true if a framework does not read its events, and its user has reached the limit of unread

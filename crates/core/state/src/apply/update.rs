@@ -40,7 +40,7 @@ impl State {
 
         let Some(task) = self.task(&update.framework, &update.task) else { return false };
         let team = task.role.top_level();
-        self.task_sizes.of(team) >= 2 * crate::model::TASK_BYTES_PER_TEAM_MAX
+        self.task_sizes.of(&task.role) >= 2 * crate::model::TASK_BYTES_PER_TEAM_MAX
             && self.security.teams.contains_key(team)
     }
 }

@@ -88,6 +88,16 @@ fn only_plain_resources_and_the_upper_half_of_the_ports_are_lent() {
 }
 
 #[test]
+fn borrowers_have_their_own_share_of_the_masters_memory() {
+    let mut cluster = Cluster::with_team("cpus:4");
+    cluster.launch(BORROWER, "borrower", "cpus:1");
+
+    let free = |role: &str| cluster.world.state.free_task_bytes(&role.into());
+    assert_eq!(free(REGULAR), crate::model::TASK_BYTES_PER_TEAM_MAX);
+    assert!(free(BORROWER) < free(REGULAR));
+}
+
+#[test]
 fn borrowers_count_in_no_quota() {
     let mut cluster = Cluster::new("cpus:4");
     let quota = Quota::new(role(), "cpus:1".parse().unwrap(), "cpus:1".parse().unwrap()).unwrap();
