@@ -74,7 +74,9 @@ pub fn discovery_advice(spec: &ServiceSpec) -> Option<&'static str> {
 
 /// Returns true if the last report about an instance says that it is ready.
 fn was_ready(state: &State, stack: &Stack, task: &TaskId, instance: &Instance) -> bool {
-    let runs = state.task(&stack.framework, task).is_some_and(|task| task.state == TaskState::Running);
+    let runs = state
+        .task(&stack.framework, task)
+        .is_some_and(|task| task.state == TaskState::Running && !task.is_victim());
     runs && instance.is_healthy == Some(true) && instance.retirement.is_none()
 }
 

@@ -1,7 +1,7 @@
 //! Stacks that borrow idle resources, and stacks that take them back.
 
 use mesarch_proto::{mesos::v1::TaskStatus, stack as pb};
-use mesarch_services_core::{compile, explain, framework_spec, plan_for};
+use mesarch_services_core::{compile, explain, framework_spec, plan_for, ready_instances};
 use mesarch_state::{
     Command, Outcome, Viewer,
     command::{RecordUpdates, SecurityChange, SetQuota, StackChange, StatusUpdate},
@@ -89,6 +89,19 @@ fn a_preempted_instance_counts_for_nothing_and_runs_again_after_any_wait() {
         cluster.add_agent();
         assert_eq!(cluster.run(0).len(), 1);
     }
+}
+
+#[test]
+fn a_victim_is_not_ready_from_the_launch_that_preempts_it() {
+    let mut cluster = Cluster::new(1);
+    borrow(&mut cluster, SHOP, pb::Service { ports: vec![pb::Port::default()], ..service("work", "v1", 1) });
+    cluster.run(60);
+    assert_eq!(ready_instances(cluster.state(), cluster.stack(), "work").count(), 1);
+
+    create(&mut cluster, "rival", &[service("web", "v1", 4)]);
+    assert_eq!(cluster.task("work").state, TaskState::Running);
+    assert_eq!(cluster.stack().services["work"].ready(), 0);
+    assert_eq!(ready_instances(cluster.state(), cluster.stack(), "work").count(), 0);
 }
 
 #[test]

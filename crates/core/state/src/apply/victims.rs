@@ -71,6 +71,8 @@ impl ApplyContext<'_> {
             task.preemption = Some(Arc::clone(message));
             task.kill.get_or_insert(Kill { policy: None, is_only_preemption: true });
         });
+        self.follow_preemption(key);
+
         if self.is_attached(&agent) {
             let (framework, task) = key.clone();
             self.effect(Effect::KillTask { agent, framework, task, launch });
@@ -83,6 +85,7 @@ impl ApplyContext<'_> {
         for key in self.task_ids_on(agent) {
             if self.state.tasks.get(&key).is_some_and(|task| task.is_victim()) {
                 self.edit_task(&key, cancel_preemption);
+                self.follow_preemption(&key);
             }
         }
 

@@ -412,10 +412,12 @@ impl View {
         check: &str,
     ) -> StackSlot {
         let task = self.state.task(&row.stack.framework, id);
+        let is_victim = task.is_some_and(|task| task.is_victim());
         let state = match instance {
             Instance { is_reachable: false, .. } if task.is_some() => SlotState::Silent,
             Instance { is_reachable: false, .. } => SlotState::Unreachable,
             Instance { retirement: Some(_), .. } => SlotState::Stopping,
+            _ if is_victim => SlotState::Stopping,
             Instance { ready_since: Some(_), .. } => SlotState::Ready,
             Instance { is_healthy: Some(false), .. } => SlotState::Unhealthy,
             _ => SlotState::Starting,
@@ -436,6 +438,7 @@ impl View {
             _ if state == SlotState::Unreachable && is_awaited => {
                 format!("may still run on the unreachable agent {host}; `mesarch gone` ends the wait")
             }
+            _ if is_victim => "it is preempted, and in its grace period".to_owned(),
             (Some((reason, _)), _) if task.is_some_and(|task| task.kill.is_some()) => {
                 format!("{reason}; in its grace period, which `mesarch stop --grace-period` shortens")
             }

@@ -106,6 +106,14 @@ impl ApplyContext<'_> {
         }
     }
 
+    /// Updates the instance of a task that has become a victim, or no longer is one. A victim is not ready.
+    pub(crate) fn follow_preemption(&mut self, key: &TaskKey) {
+        let (framework, _) = key;
+        let Some(name) = self.state.stack_of(framework).map(|stack| stack.name.clone()) else { return };
+        self.follow_task(key);
+        self.change(Change::Stack(name));
+    }
+
     /// Makes an instance prove again that it is stable. It may have failed while its agent was disconnected.
     pub(crate) fn restart_monitor(&mut self, (framework, task): &TaskKey) -> Option<()> {
         let at = self.at;
@@ -247,7 +255,8 @@ impl Stack {
             }
             Some(_) => None,
         };
-        let is_ready = is_reachable && task.state == TaskState::Running && is_healthy == Some(true);
+        let is_ready =
+            is_reachable && task.state == TaskState::Running && is_healthy == Some(true) && !task.is_victim();
 
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
