@@ -105,6 +105,23 @@ fn a_victim_is_not_ready_from_the_launch_that_preempts_it() {
 }
 
 #[test]
+fn a_victim_that_reaches_its_time_limit_while_it_stops_uses_no_attempt() {
+    let mut cluster = Cluster::new(1);
+    borrow(&mut cluster, SHOP, job("work", "v1", pb::Job { timeout_ms: Some(60_000), ..pb::Job::default() }));
+    cluster.run(50);
+    create(&mut cluster, "rival", &[service("web", "v1", 4)]);
+
+    cluster.simulation.now.0 += 20_000;
+    while cluster.simulation.step(SHOP).1 {}
+    assert!(
+        cluster.stack().services["work"].instances.values().any(|instance| instance.retirement.is_some())
+    );
+
+    end_victims(&mut cluster);
+    assert_eq!(cluster.stack().services["work"].slots.values().next().unwrap().attempts, 0);
+}
+
+#[test]
 fn the_rollout_of_a_borrower_that_fits_on_no_agent_fails() {
     let mut cluster = Cluster::new(0);
     cluster.add_agent_with("cpus:0.5;cpus(shop):4;mem:4096");

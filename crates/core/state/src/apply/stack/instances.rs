@@ -326,7 +326,7 @@ impl Stack {
         if refusal.is_some_and(MountRefusal::protects_data) {
             self.record_refusal(name, &instance);
         }
-        let is_preemption = interruptions::is_preemption(&instance, task);
+        let is_preemption = interruptions::is_preemption(task);
         if !is_preemption && instance.is_reachable && interruptions::is_interruption(&instance, task) {
             self.record_interruption(at.now, name, &instance);
         }

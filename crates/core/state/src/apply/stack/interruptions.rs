@@ -39,9 +39,12 @@ pub(super) fn is_interruption(instance: &Instance, task: &Task) -> bool {
 }
 
 /// Returns true if an instance has ended only to make room for regular work. Its slot then counts nothing.
-pub(super) fn is_preemption(instance: &Instance, task: &Task) -> bool {
-    let was_stopped = instance.retirement.is_some() || task.state == TaskState::Killed;
-    !was_stopped && task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerPreempted))
+///
+/// The agent reports TASK_KILLED if a kill came first. A later retirement changes nothing: a victim may fail
+/// its check or reach its time limit while it stops.
+pub(super) fn is_preemption(task: &Task) -> bool {
+    task.state != TaskState::Killed
+        && task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerPreempted))
 }
 
 impl Service {
