@@ -60,6 +60,8 @@ struct Fit<'a> {
     lacking: Resources,
     /// True if the slot tries to leave its agent and its dynamic ports.
     moves: bool,
+    /// The candidates on which the instance would preempt borrowers.
+    with_victims: BTreeSet<&'a AgentId>,
 }
 
 /// The results of a service's earlier requests in this decision.
@@ -258,6 +260,10 @@ fn choose<'a>(
     let is_as_good = |agent: &Agent| has_drawback(best.agent) || !has_drawback(agent);
     let possible = agents.clone();
     agents.retain(|agent| agent.id == best.agent.id || (takes_any && is_as_good(agent)));
+    // A job's turn in the queue is not worth a preemption that its best agent avoids.
+    if !best.with_victims.contains(&best.agent.id) && !is_best_offer_overdue(view, target.slot) {
+        agents.retain(|agent| !best.with_victims.contains(&agent.id));
+    }
     if may_launch && let Some(choice) = take_offered(view, request, supply, &agents, best.moves) {
         return Ok(choice);
     }
@@ -316,7 +322,7 @@ fn best_fit<'a>(
     let mut nearest = WaitReason::Resources;
     for agent in agents.iter().copied() {
         match supply.fit(agent, &target.spec.template, &held(view, request, agent, moves)) {
-            Ok(allocation) => return Ok(Fit { agent, lacking: allocation.lacking, moves }),
+            Ok(allocation) => return Ok(Fit { agent, lacking: allocation.lacking, moves, with_victims }),
             Err(reason) if reason.severity() > nearest.severity() => nearest = reason,
             Err(_) => {}
         }
@@ -428,7 +434,11 @@ fn takes_any_offer(view: &ServiceView<'_>, request: Request<'_>) -> bool {
         return true;
     }
 
-    best_offer_deadline(request.target.slot).is_some_and(|deadline| view.context.is_due(deadline))
+    is_best_offer_overdue(view, request.target.slot)
+}
+
+fn is_best_offer_overdue(view: &ServiceView<'_>, slot: &Slot) -> bool {
+    best_offer_deadline(slot).is_some_and(|deadline| view.context.is_due(deadline))
 }
 
 /// The cluster time until which a slot accepts only an offer of its best agent.

@@ -4,7 +4,7 @@ use mesarch_proto::{mesos::v1::TaskStatus, stack as pb};
 use mesarch_services_core::{compile, explain, framework_spec, plan_for, ready_instances};
 use mesarch_state::{
     Command, Outcome, Viewer,
-    command::{RecordUpdates, SecurityChange, SetQuota, StackChange, StatusUpdate},
+    command::{IssueOffers, OfferItem, RecordUpdates, SecurityChange, SetQuota, StackChange, StatusUpdate},
     model::{
         Task,
         stack::{Phase, Revision, SlotId, WaitReason},
@@ -33,6 +33,11 @@ fn batch(tasks: u32) -> pb::Service {
     pb::Service { replicas: Some(tasks), ..job("work", "v1", pb::Job::default()) }
 }
 
+fn set_limit(cluster: &mut Cluster, limit: &str) {
+    let quota = Quota::stored(SHOP.into(), &Quantities::default(), limit.parse().unwrap());
+    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
+}
+
 fn victims(cluster: &Cluster) -> Vec<Task> {
     cluster.state().tasks().filter(|task| task.is_victim()).cloned().collect()
 }
@@ -58,8 +63,7 @@ fn end_victims(cluster: &mut Cluster) {
 fn a_borrower_gets_what_is_idle_and_unreserved_whatever_the_quota_is() {
     let mut cluster = Cluster::new(0);
     cluster.add_agent_with("cpus:3;cpus(shop):1;mem:4096");
-    let quota = Quota::stored(SHOP.into(), &Quantities::default(), "cpus:1".parse().unwrap());
-    cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
+    set_limit(&mut cluster, "cpus:1");
 
     borrow(&mut cluster, SHOP, service("web", "v1", 4));
     cluster.run(60);
@@ -144,6 +148,34 @@ fn a_stack_declines_an_offer_that_would_preempt_and_waits_for_an_idle_agent() {
         assert!(!cluster.run(60).is_empty());
         assert!(victims(&cluster).is_empty());
     }
+}
+
+#[test]
+fn a_job_that_has_waited_for_quota_prefers_an_idle_agent_too() {
+    let mut cluster = Cluster::new(1);
+    borrow(&mut cluster, "batch", batch(4));
+    cluster.add_agent();
+    set_limit(&mut cluster, "cpus:0.5");
+    cluster.deploy(&[batch(1)]).run(60);
+    assert_eq!(cluster.waits("work"), [WaitReason::Quota]);
+
+    set_limit(&mut cluster, "cpus:4");
+    let framework = cluster.state().framework(&cluster.stack().framework).unwrap();
+    let lent = cluster.state().agent(&cluster.agents[0]).unwrap();
+    let item = OfferItem {
+        framework: framework.id.clone(),
+        role: SHOP.into(),
+        agent: lent.id.clone(),
+        resources: lent.available().clone(),
+        framework_version: framework.version,
+        agent_version: lent.version,
+    };
+    let policy = cluster.state().policy_version();
+    cluster.apply(Command::IssueOffers(IssueOffers { policy, items: vec![item] }));
+    assert_eq!(cluster.state().offers().count(), 1);
+
+    cluster.run(60);
+    assert_eq!(cluster.task("work").agent, cluster.agents[1]);
 }
 
 #[test]
