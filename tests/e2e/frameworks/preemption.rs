@@ -5,7 +5,11 @@ use mesarch_testkit::{Cluster, Settings, wait_for};
 use serde_json::{Value, json};
 
 use super::task_lifecycle::{accept, follow, framework_info, subscribe};
-use crate::support::curl::{Subscription, call};
+use crate::support::{
+    admin::metric,
+    command::run,
+    curl::{Subscription, call},
+};
 
 /// Subscribes in a role, and launches the task `t` with all CPUs and memory of the first offer.
 async fn take_agent(master: &str, role: &str, command: &str) -> Result<(Subscription, Value)> {
@@ -59,4 +63,18 @@ async fn a_regular_task_starts_after_its_victim_has_used_its_grace_period() {
     assert_eq!(end["state"], "TASK_LOST", "{end}");
     assert_eq!(end["reason"], "REASON_CONTAINER_PREEMPTED");
     assert_eq!(end["message"], "Preempted to make room for 'one-thread' in the role web");
+
+    let address = cluster.masters[leader].address;
+    wait_for("the counter", async || {
+        metric(address, "mesarch_task_preemptions_total").await.ok().filter(|count| *count > 0.0)
+    })
+    .await
+    .unwrap();
+    assert!(metric(address, r#"mesarch_task_outcomes_total{state="TASK_LOST"}"#).await.unwrap() < 1.0);
+
+    wait_for("the event", async || {
+        run(&master, &["events"]).await.ok().filter(|ended| ended.out.contains(" preempted "))
+    })
+    .await
+    .unwrap();
 }
