@@ -83,16 +83,10 @@ pub fn single_point_of_failure(
             agent.zone().is_some_and(|zone| *zone.region == *own.region && *zone.name != *own.zone)
         }
     };
-    // A rollout does not go to agents with GPUs only for a better spread.
-    let is_as_good = |agent: &Agent| filter::has_gpus(first) || !filter::has_gpus(agent);
     let is_avoidable = with_view(state, conditions, stack, service, |view| {
         let target = view.target(last_slot)?;
         let agents = filter::eligible(view, target, &Planned::new()).ok()?;
-        Some(
-            agents
-                .iter()
-                .any(|agent| is_outside(agent) && is_as_good(agent) && could_fit(view, target, agent)),
-        )
+        Some(agents.iter().any(|agent| is_outside(agent) && could_fit(view, target, agent)))
     })?;
     if is_avoidable { Some(point) } else { None }
 }

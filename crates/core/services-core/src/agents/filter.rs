@@ -164,10 +164,6 @@ pub(crate) fn is_usable(view: &ServiceView<'_>, agent: &Agent) -> bool {
     agent.accepts_tasks() && has_cpus && view.context.state.is_whitelisted(agent)
 }
 
-pub(crate) fn has_gpus(agent: &Agent) -> bool {
-    !agent.spec.total.size_of("gpus").is_zero()
-}
-
 /// The constraints in force. An older template keeps its own, because it may not work elsewhere.
 pub(crate) fn constraints<'s>(view: &ServiceView<'s>, spec: &'s ServiceSpec) -> &'s [Constraint] {
     let is_current = spec.template.fingerprint == view.spec.template.fingerprint;

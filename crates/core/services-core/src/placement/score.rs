@@ -4,7 +4,7 @@ use mesarch_state::model::{Agent, stack::Slot};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
-    agents::filter::{drawback, has_gpus},
+    agents::filter::drawback,
     context::{ServiceView, Target},
     spread::{Crowding, Spread},
 };
@@ -28,10 +28,12 @@ struct Score {
     shuffled: Option<u64>,
     /// A job gives up its spread to spare borrowers. A service does not, because it must survive a failure.
     preempts_for_job: bool,
-    /// GPUs are useless without free CPUs and memory beside them. An instance on its reservation takes none.
-    blocks_gpus: bool,
+    /// Likewise, only a job gives up its spread to spare agents with GPUs.
+    blocks_gpus_for_job: bool,
     crowding: Crowding,
     preempts: bool,
+    /// GPUs are useless without free CPUs and memory beside them. An instance on its reservation takes none.
+    blocks_gpus: bool,
     /// An instance stays on its reservation, but does not take the one that is meant for another service.
     leaves_reservation: bool,
     lacks_offer: bool,
@@ -73,6 +75,7 @@ pub(super) fn rank<'a>(
             && agent.total().iter().any(|resource| {
                 resource.reserved_role().is_some() && resource.is_allocatable_to(&stack.role)
             });
+        let blocks_gpus = !agent.spec.total.size_of("gpus").is_zero() && !has_reservation;
         Score {
             has_drawback: drawback(view, target, agent).is_some(),
             is_avoided: is_avoided(agent),
@@ -81,9 +84,10 @@ pub(super) fn rank<'a>(
                 && last_image.is_some_and(|last| last.agent != agent.id),
             shuffled: if ignores_spread { Some(hash(seed ^ u64::from(slot.failures))) } else { None },
             preempts_for_job: view.spec.job.is_some() && preempts(agent),
-            blocks_gpus: has_gpus(agent) && !has_reservation,
+            blocks_gpus_for_job: view.spec.job.is_some() && blocks_gpus,
             crowding: spread.crowding(agent),
             preempts: preempts(agent),
+            blocks_gpus,
             leaves_reservation: !has_reservation,
             lacks_offer: !has_offer(agent),
             load: agent.tasks.len().checked_ilog2(),

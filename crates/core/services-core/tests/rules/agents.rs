@@ -28,14 +28,15 @@ pub(crate) fn in_rack(rack: &str, service: pb::Service) -> pb::Service {
 #[test]
 fn rule_17_an_agent_with_gpus_is_used_last() {
     let array = pb::Service { replicas: Some(5), ..job("web", "v1", pb::Job::default()) };
-    for work in [service("web", "v1", 5), array] {
+    // For a service, the spread comes first.
+    for (work, expected) in [(service("web", "v1", 5), 2), (array, 1)] {
         let mut cluster = Cluster::new(1);
         cluster.add_agent_with("cpus:4;mem:4096;gpus:1");
         cluster.deploy(&[work]).run(60);
 
         let tasks = cluster.tasks("web");
         let beside_gpus = tasks.iter().filter(|task| task.agent == cluster.agents[1]);
-        assert_eq!((tasks.len(), beside_gpus.count()), (5, 1));
+        assert_eq!((tasks.len(), beside_gpus.count()), (5, expected));
     }
 }
 
