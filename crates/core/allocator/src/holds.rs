@@ -101,9 +101,6 @@ impl Allocator {
                 continue;
             }
 
-            if demand.kind == DemandKind::Replacement {
-                self.holds.next_review = now;
-            }
             self.begin_waiting(client, demand, now);
         }
     }
@@ -127,6 +124,12 @@ impl Allocator {
 
     fn begin_waiting(&mut self, client: ClientIx, demand: Demand, now: Millis) {
         self.end_waiting(client);
+
+        // The hold must precede the next plan, also after the stack has declined an offer for a better agent.
+        if demand.kind == DemandKind::Replacement {
+            self.holds.next_review = now;
+        }
+
         let waiting = WaitingClient {
             wait: Wait { size: demand.size.clone(), since: now, ..Wait::default() },
             demand,

@@ -220,6 +220,17 @@ fn a_replacement_at_once_takes_what_another_hold_has_gathered() {
 }
 
 #[test]
+fn a_replacement_that_still_waits_after_an_offer_gets_its_next_hold_at_once() {
+    let mut cluster = Cluster::full();
+    cluster.declare("web", "eng", Demand { kind: DemandKind::Replacement, ..job("cpus:3") });
+    cluster.review();
+    cluster.free("old", "cpus:3");
+    cluster.world.allocator.end_served_waits(&"web".into(), cluster.world.now);
+    cluster.review();
+    assert_eq!(cluster.places("web"), "young");
+}
+
+#[test]
 fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
     let mut cluster = Cluster::full();
     for (id, role) in [("first", "eng/a"), ("second", "eng/b"), ("other", "ops")] {

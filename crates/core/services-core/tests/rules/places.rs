@@ -103,6 +103,23 @@ fn rule_11_a_replaced_instance_passes_its_quota_to_its_successor() {
 }
 
 #[test]
+fn rule_11_the_quota_of_a_lost_instance_is_free_only_while_its_successor_is_declared() {
+    let mut cluster = with_quota(2, "cpus:4");
+    cluster.deploy(&[stopping_first("web", 1, 3.0, 0)]).run(60);
+    let agent = cluster.task("web.1").agent;
+    cluster.silence(&agent, false).run(4);
+    cluster.simulation.now.0 += 2000;
+
+    for _ in 0..10 {
+        cluster.simulation.step(SHOP);
+        let used = cluster.state().consumed(&SHOP.into()).unwrap().get("cpus");
+        let framework = cluster.state().framework(&cluster.stack().framework).unwrap();
+        assert!(used == Scalar::from_units(3) || framework.demand.is_some());
+    }
+    assert_eq!(cluster.state().agent(&agent).unwrap().view().replaced.len(), 1);
+}
+
+#[test]
 fn rule_16_instances_do_not_count_on_the_same_spare_agent() {
     let mut cluster = Cluster::new(2);
     cluster.deploy(&[pb::Service { max_replicas_per_node: 1, ..stopping_first("a", 2, 1.0, 8000) }]).run(60);

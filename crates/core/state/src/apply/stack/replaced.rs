@@ -1,9 +1,9 @@
 //! Passes the quota of an instance on a silent agent to its successor.
 //!
 //! Such an instance is replaced long before its agent is unreachable, and its task stays in the ledger until
-//! then. It stops using quota when its slot gives up the place. All other work on the agent keeps its quota:
-//! otherwise the role's waiting tasks would take it before the successor is due, and each short silence would
-//! leave the role above its limit.
+//! then. It stops using quota when the stack declares the successor as its demand, or launches it. The leader
+//! thus grants the successor's hold before it can offer the quota to the role's waiting tasks. All other work
+//! on the agent keeps its quota: otherwise each short silence would leave the role above its limit.
 //!
 //! If the agent returns, the instance counts again. The role may then exceed its limit, and gets no more
 //! until the stack has stopped one of the slot's two instances.
@@ -23,6 +23,11 @@ use crate::{
 impl ApplyContext<'_> {
     /// Takes the instances that a slot has on silent agents out of the quota.
     pub(super) fn mark_replaced(&mut self, stack: &Stack, service: &str, slot: SlotId) {
+        // The task of a job is not replaced before its agent is unreachable.
+        if slot.run > 0 {
+            return;
+        }
+
         let Some(service) = stack.services.get(service) else { return };
         for (id, instance) in service.instances.iter().filter(|(_, instance)| instance.slot == slot) {
             let Some(task) = self.state.task(&stack.framework, id) else { continue };

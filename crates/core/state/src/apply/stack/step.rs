@@ -268,6 +268,8 @@ impl ApplyContext<'_> {
     ) -> Result<(), CommandRejection> {
         let mut by_agent = BTreeMap::new();
         for (position, launch) in launches.into_iter().enumerate() {
+            self.mark_replaced(stack, &launch.service, launch.slot);
+
             let offered = self.offered_on(stack, &launch.agent, &mut by_agent)?;
             let key = (stack.name.clone(), launch.service.clone(), launch.slot);
             self.open_place(&key, offered);
@@ -283,10 +285,7 @@ impl ApplyContext<'_> {
             record.place = if record.is_complete { None } else { place.clone() };
 
             // `put_stack` releases the vacancy of a slot without a place.
-            let Some(place) = place else {
-                self.mark_replaced(stack, &service, slot);
-                continue;
-            };
+            let Some(place) = place else { continue };
             if let Some(spec) = successor.and_then(|revision| stack.spec(&service, revision)) {
                 require(self.plan_volumes(stack, spec, &place.agent), ELSEWHERE)?;
             }
@@ -420,6 +419,9 @@ impl ApplyContext<'_> {
     }
 
     fn declare_demand(&mut self, stack: &Stack, demand: Option<Box<SlotDemand>>) {
+        if let Some(demand) = &demand {
+            self.mark_replaced(stack, &demand.service, demand.slot);
+        }
         if let Some(framework) = self.framework_mut(&stack.framework) {
             framework.demand = demand;
         }

@@ -96,6 +96,18 @@ fn a_lost_instance_does_not_use_the_quota_of_its_replacement() {
 }
 
 #[test]
+fn waiting_jobs_do_not_take_the_quota_of_a_lost_instance() {
+    Cluster::assert_median(15.0, |cluster| {
+        cluster.set_limit("a", "cpus:4");
+        cluster.start(Work { cpus: 3, ..Work::service("web", "a") });
+        cluster.submit(Work { tasks: 10, seconds: ENDLESS, ..Work::job("array", "a/batch") });
+        cluster.run(60);
+        cluster.lose_agent_of("web");
+        cluster.seconds_until_start("web")
+    });
+}
+
+#[test]
 fn plain_tasks_use_an_agent_with_gpus_last() {
     for agents in [[GPU_AGENT, AGENT, AGENT], [AGENT, AGENT, GPU_AGENT]] {
         let mut cluster = Cluster::with_agents(0, &agents);
