@@ -368,6 +368,7 @@ impl Allocator {
         let Some(agent_ix) = self.agents.find(id) else { return };
         self.offers.remove_agent(agent_ix);
         self.reclaimed.remove(&agent_ix);
+        self.holds.forget_offers_of(agent_ix);
 
         for holder in self.agents.slots[agent_ix].holders.clone() {
             self.release(holder.client, agent_ix, &holder.held);

@@ -23,7 +23,7 @@ mod review;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_types::{
-    Demand, DemandKind, FrameworkId, Hold, Millis, Quantities, Resources, Role, Wait, is_allocatable,
+    AgentId, Demand, DemandKind, FrameworkId, Hold, Millis, Quantities, Resources, Role, Wait, is_allocatable,
 };
 
 pub use placement::Workload;
@@ -211,17 +211,18 @@ impl Allocator {
         }
     }
 
-    /// Records that an offer to a framework has ended. If the framework was offered its demand, its hold
-    /// ends, and a new wait begins.
-    pub fn end_served_waits(&mut self, framework: &FrameworkId, now: Millis) {
+    /// Records that a framework's offer of an agent has ended. If the framework was offered its demand there,
+    /// its hold ends, and a new wait begins.
+    pub fn end_served_waits(&mut self, framework: &FrameworkId, agent: &AgentId, now: Millis) {
         if self.holds.waiting.is_empty() {
             return;
         }
 
         let Some(framework_ix) = self.clients.framework(framework) else { return };
+        let Some(agent_ix) = self.agents.find(agent) else { return };
         for client in self.clients.of(framework_ix) {
             if let Some(waiting) = self.holds.waiting.get(&client)
-                && waiting.offered.is_some()
+                && waiting.offered == Some(agent_ix)
             {
                 let demand = waiting.demand.clone();
                 self.begin_waiting(client, demand, now);
@@ -291,7 +292,7 @@ impl Holds {
         all.filter(|(_, waiting)| waiting.wait.hold.is_none() && waiting.offered.is_none())
     }
 
-    /// Continues the waits whose planned offers of an agent were not issued.
+    /// Continues the waits whose offers of an agent were not issued, or have gone with the agent.
     pub(crate) fn forget_offers_of(&mut self, agent_ix: AgentIx) {
         for waiting in self.waiting.values_mut().filter(|waiting| waiting.offered == Some(agent_ix)) {
             waiting.offered = None;

@@ -266,9 +266,9 @@ impl AllocatorIndex {
                     self.offer_issued(offer, now);
                 }
             }
-            Change::OfferRemoved { offer, framework, .. } => {
+            Change::OfferRemoved { offer, framework, agent } => {
                 self.allocator.offer_ended(offer);
-                self.allocator.end_served_waits(framework, now);
+                self.allocator.end_served_waits(framework, agent, now);
             }
             Change::AnsweredLate(framework) => self.allocator.mark_responsive(framework),
             Change::TermBegan

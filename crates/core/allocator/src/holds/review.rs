@@ -50,7 +50,10 @@ impl Allocator {
 
         self.mark_overtaken();
         self.record_long_waits();
-        for client in self.owners_in_order() {
+
+        // A hold whose offer gets no answer expires too, because it bars other holds of its top-level role.
+        let owners: Vec<ClientIx> = self.holds.all().map(|(client, _)| client).collect();
+        for client in owners {
             self.review_hold(client);
         }
         for applicant in self.applicants() {

@@ -143,7 +143,7 @@ fn a_hold_gathers_room_and_ends_with_its_offer() {
 
     cluster.free("young", "cpus:1");
     cluster.world.expect(&[("large", "eng", "young", "cpus:4")]);
-    cluster.world.allocator.end_served_waits(&"large".into(), cluster.world.now);
+    cluster.world.allocator.end_served_waits(&"large".into(), &"young".into(), cluster.world.now);
     assert_eq!(
         cluster.wait("large"),
         Wait { size: q("cpus:4"), since: cluster.world.now, ..Wait::default() }
@@ -155,8 +155,32 @@ fn a_hold_outlasts_a_rejected_plan() {
     let mut cluster = Cluster::with_hold("eng");
     cluster.world.freed("stream", "batch", "young", "cpus:4");
     assert_eq!(cluster.world.allocator.plan(cluster.world.now, MANY).len(), 1);
+
+    // The answer to another offer makes the plan outdated.
+    cluster.world.allocator.end_served_waits(&"large".into(), &"old".into(), cluster.world.now);
     cluster.world.allocator.mark_dirty(&"young".into());
     assert_eq!(cluster.places("large"), "young");
+}
+
+#[test]
+fn a_wait_continues_if_the_agent_of_its_planned_offer_is_removed() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.world.freed("stream", "batch", "young", "cpus:4");
+    assert_eq!(cluster.world.allocator.plan(cluster.world.now, MANY).len(), 1);
+    cluster.world.allocator.remove_agent(&"young".into());
+    cluster.pass(1);
+    assert_eq!(cluster.places("large"), "old");
+}
+
+#[test]
+fn an_unanswered_offer_does_not_keep_the_hold_of_its_team_for_ever() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.free("young", "cpus:4");
+    cluster.world.used("stream", "batch", "third", "cpus:8");
+    cluster.world.add_agent("third", "cpus:8");
+    cluster.declare("larger", "eng", job("cpus:8"));
+    cluster.overtake_and_pass(12);
+    assert_eq!(cluster.places("larger"), "third");
 }
 
 #[test]
@@ -225,7 +249,7 @@ fn a_replacement_that_still_waits_after_an_offer_gets_its_next_hold_at_once() {
     cluster.declare("web", "eng", Demand { kind: DemandKind::Replacement, ..job("cpus:3") });
     cluster.review();
     cluster.free("old", "cpus:3");
-    cluster.world.allocator.end_served_waits(&"web".into(), cluster.world.now);
+    cluster.world.allocator.end_served_waits(&"web".into(), &"old".into(), cluster.world.now);
     cluster.review();
     assert_eq!(cluster.places("web"), "young");
 }
