@@ -90,6 +90,15 @@ pub(crate) fn service_with_hold<'a>(state: &'a State, stack: &Stack) -> Option<&
     if wait.hold.is_some() { Some(declared(state, stack)?.service.as_str()) } else { None }
 }
 
+/// Returns true if a declined offer would cost a service the room that its hold has gathered. A replacement
+/// risks nothing, because it gets the next hold at once.
+pub(super) fn would_lose_hold(view: &ServiceView<'_>) -> bool {
+    let state = view.context.state;
+    let stack = view.context.stack;
+    service_with_hold(state, stack) == Some(view.name)
+        && declared(state, stack).is_some_and(|slot| slot.demand.kind != DemandKind::Replacement)
+}
+
 fn kind_of(view: &ServiceView<'_>, target: Target<'_>) -> DemandKind {
     let had_instance = target.slot.revision.is_some() || target.slot.place.is_some();
     if target.spec.job.is_some() {

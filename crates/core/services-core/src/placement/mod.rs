@@ -438,7 +438,7 @@ fn takes_any_offer(view: &ServiceView<'_>, request: Request<'_>) -> bool {
 }
 
 fn is_best_offer_overdue(view: &ServiceView<'_>, slot: &Slot) -> bool {
-    best_offer_deadline(slot).is_some_and(|deadline| view.context.is_due(deadline))
+    demand::would_lose_hold(view) || best_offer_deadline(slot).is_some_and(|deadline| view.context.is_due(deadline))
 }
 
 /// The cluster time until which a slot accepts only an offer of its best agent.

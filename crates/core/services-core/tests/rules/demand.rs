@@ -1,8 +1,11 @@
 //! The demand that a stack declares to the allocator.
 
 use mesarch_proto::stack as pb;
-use mesarch_state::command::SlotDemand;
-use mesarch_types::{DemandKind, Scalar};
+use mesarch_state::{
+    Command,
+    command::{OfferRequest, RecordWaits, SlotDemand},
+};
+use mesarch_types::{DemandKind, Hold, HoldPrecedence, Quantities, Scalar, Wait};
 
 use crate::cluster::*;
 
@@ -13,6 +16,12 @@ fn sized(mut service: pb::Service, cpus: f64) -> pb::Service {
 
 fn declared(cluster: &Cluster) -> Option<&SlotDemand> {
     cluster.state().framework(&cluster.stack().framework).unwrap().demand.as_deref()
+}
+
+/// Number of hosts for whose offers the next step asks.
+fn requested_hosts(cluster: &Cluster) -> usize {
+    let Some(OfferRequest::Revive(_, rules, _)) = cluster.next_step().unwrap().offers else { return 0 };
+    rules.constraints[&cluster.stack().role].groups().len()
 }
 
 #[test]
@@ -26,6 +35,29 @@ fn a_small_slot_does_not_hide_one_that_has_waited_longer() {
 
     let demand = &declared(&cluster).unwrap().demand;
     assert_eq!((demand.kind, demand.size.get("cpus")), (DemandKind::Service, Scalar::from_units(3)));
+}
+
+#[test]
+fn a_service_with_a_hold_does_not_insist_on_its_best_agent() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[sized(service("web", "v1", 2), 3.0)]).run(20);
+    cluster.add_agent();
+    cluster.add_agent();
+    assert_eq!(requested_hosts(&cluster), 1);
+
+    let now = cluster.simulation.now;
+    let hold = Hold {
+        precedence: HoldPrecedence::Ordinary,
+        places: vec![cluster.agents[0].clone()],
+        since: now,
+        missing: Quantities::default(),
+        gained_at: now,
+    };
+    let wait = Wait { hold: Some(hold), ..Wait::default() };
+    let waits = vec![(cluster.stack().framework.clone(), cluster.stack().role.clone(), Some(wait))];
+    cluster.apply(Command::RecordWaits(RecordWaits { waits }));
+
+    assert_eq!(requested_hosts(&cluster), 3);
 }
 
 #[test]
