@@ -289,7 +289,7 @@ fn guarantee_takes_all(lacking: &[Amount], room: &QuotaBounds, amounts: &[Amount
     lacking.iter().any(|(kind, _)| sum_of(amounts, *kind) > 0) && amounts.iter().all(|(kind, _)| fits(*kind))
 }
 
-fn sum_of(amounts: &[Amount], kind: usize) -> i64 {
+pub(crate) fn sum_of(amounts: &[Amount], kind: usize) -> i64 {
     let named = amounts.iter().filter(|(named, _)| *named == kind);
     named.fold(0, |sum: i64, (_, amount)| sum.saturating_add(*amount))
 }

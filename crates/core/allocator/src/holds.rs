@@ -31,7 +31,10 @@ pub use placement::Workload;
 use crate::{
     allocator::Allocator,
     bit_set::BitSet,
+    eligibility::sum_of,
     index::{AgentIx, ClientIx},
+    quota::counts,
+    resource_kinds::Amount,
 };
 
 /// A framework that has declared a size, and waits for an offer of it.
@@ -266,6 +269,20 @@ impl Allocator {
             .map(|(client, hold)| (hold.precedence, hold.since, &self.clients.get(client).role, client))
             .collect();
         sorted.into_iter().map(|(.., client)| client).collect()
+    }
+
+    /// The part of `free` that a hold can gather without the headroom for the guarantees of other roles. The
+    /// hold could never use that headroom. `earlier` has the amounts in the hold's other places.
+    fn beside_guarantees(&self, client: ClientIx, free: Resources, earlier: &[Amount]) -> Resources {
+        let own = self.clients.get(client).quota.map(|quota| self.quotas.lacking(quota)).unwrap_or_default();
+        let mut room = self.quotas.room(None);
+        for (kind, spare) in &mut room.headroom {
+            *spare = spare.saturating_add(sum_of(&own, *kind)).saturating_sub(sum_of(earlier, *kind)).max(0);
+        }
+
+        let Some(bounds) = room.target(&self.kinds) else { return free };
+        let countable = free.filter(counts);
+        free.saturating_sub(&countable).saturating_add(&countable.shrink_to_limits(&bounds))
     }
 
     /// The hold in the top-level role of `role`, with its owner.

@@ -122,6 +122,7 @@ impl Allocator {
             HoldBooking { client, share: Vec::new(), gathered: Vec::new(), missing: Vec::new() };
         for agent_ix in self.places_of(client) {
             let gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
+            let gathered = self.beside_guarantees(client, gathered, &booking.gathered);
             self.kinds.amounts(&gathered, &mut booking.gathered, counts);
             for (name, amount) in size.iter() {
                 let kind = self.kinds.number(name);

@@ -232,6 +232,15 @@ fn a_guarantee_gathers_on_one_agent() {
 }
 
 #[test]
+fn a_hold_does_not_take_what_is_kept_free_for_a_guarantee() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.set_quota("ops", "cpus:2", "");
+    cluster.free("young", "cpus:3");
+    cluster.world.add_framework("spark", &["ops"]);
+    cluster.world.expect(&[("spark", "ops", "young", "cpus:2")]);
+}
+
+#[test]
 fn a_replacement_at_once_takes_what_another_hold_has_gathered() {
     for role in ["eng/web", "ops"] {
         let mut cluster = Cluster::with_hold("eng");
