@@ -1,7 +1,5 @@
 //! Connects the allocator's holds to the state: describes the running work, and stores the waits.
 
-use std::{cell::OnceCell, collections::BTreeMap};
-
 use mesarch_allocator::{Allocator, Workload};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
@@ -18,7 +16,7 @@ const WAITS_PER_COMMAND_MAX: usize = 64;
 
 /// Reviews the holds if that is due, and proposes the waits that have changed. No plan may be in flight.
 pub(crate) fn review(context: &mut StepContext<'_>, allocator: &mut Allocator) {
-    allocator.review_holds(context.now, &StateWorkload { state: context.state, services: OnceCell::new() });
+    allocator.review_holds(context.now, &StateWorkload { state: context.state });
 
     let changed = allocator.take_changed_waits().into_iter();
     let waits: Vec<_> = changed.map(|((framework, role), wait)| (framework, role, wait)).collect();
@@ -29,41 +27,14 @@ pub(crate) fn review(context: &mut StepContext<'_>, allocator: &mut Allocator) {
 
 struct StateWorkload<'a> {
     state: &'a State,
-    /// Computed only in a review that chooses agents.
-    services: OnceCell<ServicePlaces>,
-}
-
-/// The sums of the places of all regular services.
-#[derive(Default)]
-struct ServicePlaces {
-    by_agent: BTreeMap<AgentId, Resources>,
-    by_team: BTreeMap<String, Quantities>,
-}
-
-impl ServicePlaces {
-    fn of(state: &State) -> Self {
-        let mut sums = Self::default();
-        for stack in state.stacks().filter(|stack| !stack.role.is_preemptible()) {
-            let services = stack.services.iter().filter(|(name, _)| is_service(stack, name));
-            let slots = services.flat_map(|(_, service)| service.slots.values());
-            for place in slots.filter_map(|slot| slot.place.as_ref()) {
-                let resources = place.resources.without_allocation();
-                *sums.by_agent.entry(place.agent.clone()).or_default() += &resources;
-
-                // The place of a lost instance must not count against its replacement.
-                if state.agent(&place.agent).is_some_and(|agent| agent.silence.is_none()) {
-                    let quota = sums.by_team.entry(stack.role.top_level().to_owned()).or_default();
-                    *quota = quota.saturating_add(&resources.filter(Resource::counts_in_quota).quantities());
-                }
-            }
-        }
-        sums
-    }
 }
 
 impl StateWorkload<'_> {
-    fn services(&self) -> &ServicePlaces {
-        self.services.get_or_init(|| ServicePlaces::of(self.state))
+    fn regular_tasks(&self, agent: &AgentId) -> Vec<&Task> {
+        let keys = self.state.agent(agent).into_iter().flat_map(|agent| &agent.tasks);
+        keys.filter_map(|(framework, task)| self.state.task(framework, task))
+            .filter(|task| !task.state.is_terminal() && !task.role.is_preemptible())
+            .collect()
     }
 
     fn belongs_to_service(&self, task: &Task) -> bool {
@@ -78,19 +49,37 @@ impl Workload for StateWorkload<'_> {
         if on(Fault::NoHolds) {
             return self.state.agent(agent).map(|agent| agent.view().total).unwrap_or_default();
         }
-        self.services().by_agent.get(agent).cloned().unwrap_or_default()
+
+        let mut sum = self.state.regular_vacancies_on(agent);
+        for task in self.regular_tasks(agent).into_iter().filter(|task| self.belongs_to_service(task)) {
+            sum += &task.spec.resources.without_allocation();
+        }
+        sum
     }
 
     fn services_of(&self, team: &str) -> Quantities {
-        self.services().by_team.get(team).cloned().unwrap_or_default()
+        let mut sum = Quantities::default();
+        for stack in
+            self.state.stacks().filter(|stack| stack.role.top_level() == team && !stack.role.is_preemptible())
+        {
+            let services = stack.services.iter().filter(|(name, _)| is_service(stack, name));
+            let slots = services.flat_map(|(_, service)| service.slots.values());
+            for place in slots.filter_map(|slot| slot.place.as_ref()) {
+                // The place of a lost instance must not count against its replacement.
+                if self.state.agent(&place.agent).is_some_and(|agent| agent.silence.is_none()) {
+                    sum = sum.saturating_add(&place.resources.filter(Resource::counts_in_quota).quantities());
+                }
+            }
+        }
+        sum
     }
 
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {
-        let keys = self.state.agent(agent).into_iter().flat_map(|agent| &agent.tasks);
-        keys.filter_map(|(framework, task)| self.state.task(framework, task))
-            .filter(|task| !task.state.is_terminal() && !task.role.is_preemptible())
-            .filter(|task| !self.belongs_to_service(task))
+        let tasks = self.regular_tasks(agent).into_iter().filter(|task| !self.belongs_to_service(task));
+        let executors = self.state.executors_on(agent).filter(|executor| !executor.role.is_preemptible());
+        tasks
             .map(|task| (task.launch, task.spec.resources.without_allocation()))
+            .chain(executors.map(|executor| (executor.launch, executor.spec.resources.without_allocation())))
             .collect()
     }
 }

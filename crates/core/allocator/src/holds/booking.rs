@@ -11,6 +11,9 @@ use crate::{
     resource_kinds::{Amount, FreeResources},
 };
 
+/// Maximum number of agents besides its own that a hold tries in one plan. The later stages offer the rest.
+const OTHER_AGENTS_MAX: usize = 1024;
+
 /// The amounts that one hold adds to the accounting.
 #[derive(Debug)]
 pub(crate) struct HoldBooking {
@@ -84,7 +87,7 @@ impl Allocator {
 
         // Another agent may have room sooner. In the later stages, the hold would count against its owner.
         let mut agents = self.places_of(client);
-        agents.extend(self.agents.dirty.ones().map(AgentIx));
+        agents.extend(self.agents.dirty.ones().take(OTHER_AGENTS_MAX).map(AgentIx));
         for agent_ix in agents {
             if let Some((mut remainder, resources)) = self.offer_for_demand(client, agent_ix, cycle.now) {
                 *self.holds.gathered.entry(agent_ix).or_default() += &resources;

@@ -28,7 +28,7 @@ pub trait Workload {
     /// The quota that the services of a top-level role use.
     fn services_of(&self, team: &str) -> Quantities;
 
-    /// The regular tasks on an agent that belong to no service.
+    /// The regular tasks and executors on an agent that belong to no service.
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)>;
 }
 
@@ -158,6 +158,10 @@ impl Allocator {
             }
         }
 
+        // The sum over a team's services is expensive.
+        if bounds.is_empty() {
+            return bounds;
+        }
         bounds.saturating_sub(&workload.services_of(entry.role.top_level()))
     }
 }

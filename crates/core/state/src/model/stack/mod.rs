@@ -429,6 +429,14 @@ impl State {
         unknown.filter_map(|id| self.unreachable_task(&(stack.framework.clone(), id.clone()))).collect()
     }
 
+    /// The sum of the [vacant resources](Self::vacant_resources) of all regular slots on an agent.
+    pub fn regular_vacancies_on(&self, agent: &AgentId) -> Resources {
+        let keys = self.agent(agent).into_iter().flat_map(|agent| &agent.vacancies);
+        let vacancies = keys.filter_map(|key| self.vacancies.get(key));
+        let regular = vacancies.filter(|vacancy| !vacancy.holder.1.is_preemptible());
+        Resources::sum(regular.map(|vacancy| &vacancy.resources))
+    }
+
     /// The resources that a slot holds on an agent, and that none of its tasks uses.
     pub fn vacant_resources(
         &self,

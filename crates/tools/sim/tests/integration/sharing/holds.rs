@@ -83,6 +83,16 @@ fn the_replacement_of_an_instance_does_not_wait_behind_a_hopeless_hold() {
 }
 
 #[test]
+fn a_hold_avoids_the_agent_of_a_service() {
+    let mut cluster = Cluster::new(2);
+    cluster.start(Work { cpus: 4, ..Work::service("web", "c") });
+    cluster.start(Work { seconds: (5, 7), ..Work::stream("stream", "b") });
+    cluster.submit(large("a"));
+
+    assert_at_most(cluster.seconds_until_start("large"), 20.0);
+}
+
+#[test]
 fn a_hopeless_task_leaves_little_idle() {
     let mut cluster = Cluster::new(8);
     cluster.start(blockers(8));
