@@ -250,7 +250,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 50] = [
+const KINDS: [&str; 51] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -280,6 +280,7 @@ const KINDS: [&str; 50] = [
     "ReactivateAgent",
     "RecordConditions",
     "RecordUpdates",
+    "RecordWaits",
     "RegisterAgent",
     "RequestKill",
     "RequestShutdown",

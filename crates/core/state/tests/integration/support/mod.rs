@@ -20,7 +20,7 @@ use mesarch_types::{
     AgentId, BoundedRegex, ClusterId, CommandStamp, Constraint, Constraints, Conversion, Disk, Epoch,
     FrameworkId, LaunchId, Millis, OfferId, OperationId, Predicate, Priority, Quantities, Quota, Reservation,
     Resource, ResourceVersion, Role, Scalar, Selector, Source, StreamId, TaskId, TaskState, Unavailability,
-    UpdateUuid, WallMillis, Weight,
+    UpdateUuid, Wait, WallMillis, Weight,
     capability::{AgentCapabilities, FrameworkCapabilities, FrameworkCapability},
     resource::{Resources, parse_resources},
 };
@@ -118,6 +118,7 @@ impl Driver {
             12 if b < 64 => self.update_framework(a, b, c),
             12 => self.decline(a, b, c),
             13 if b < 96 => Command::RescindOffers(RescindOffers { offers: self.offer_ids(None, a, b) }),
+            13 if b < 104 => self.record_waits(a, c),
             14 => self.forgot(a, b),
             15 => self.delivered(a, b),
             16 => self.kill(a, b),

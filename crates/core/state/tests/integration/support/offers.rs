@@ -3,6 +3,11 @@
 use super::*;
 
 impl Driver {
+    pub(super) fn record_waits(&self, a: u8, b: u8) -> Command {
+        let wait = (b < 192).then(|| Wait { since: self.at.now, ..Wait::default() });
+        Command::RecordWaits(RecordWaits { waits: vec![(self.framework(a), "eng".into(), wait)] })
+    }
+
     pub(super) fn issue(&self, a: u8, b: u8, c: u8) -> Command {
         let policy = self.state.policy_version();
         let what = ["cpus:1;mem:256", "cpus:2;mem:512;ports:[1-9]", "cpus:3;ports:[5-20]", "disk(eng):10"];

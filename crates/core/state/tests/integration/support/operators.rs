@@ -63,6 +63,7 @@ impl Driver {
             10 => SecurityChange::AddTeam { name, unix_user: is_odd.then(|| "www".to_owned()) },
             11 => SecurityChange::RemoveTeam(name),
             12 => SecurityChange::SetMember { team: name.clone(), user: name, is_member: is_odd },
+            16 if b >= 96 => SecurityChange::SetBorrowing(name, is_odd),
             16 if b >= 64 => SecurityChange::SetAgentNetwork(name, is_odd),
             16 => SecurityChange::SetPublishing(name, is_odd),
             13 => SecurityChange::AddCredential(name, credential),
