@@ -72,6 +72,13 @@ fn waiting_uses_no_timeout_and_each_task_has_its_own() {
 }
 
 #[test]
+fn the_time_limit_stops_tasks_while_others_wait() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[array("slow", 10, Job { timeout_ms: Some(30_000), ..Job::default() })]).run(45);
+    assert_eq!((last_run(&cluster).tasks.failed, cluster.tasks("render").len()), (4, 4));
+}
+
+#[test]
 fn a_scheduled_job_keeps_its_deadline() {
     let mut cluster = Cluster::new(0);
     cluster.deploy(&[array("slow", 1, Job { schedule: "1 0 * * *".into(), ..Job::default() })]).run(700);

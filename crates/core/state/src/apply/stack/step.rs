@@ -458,6 +458,10 @@ impl Stack {
     /// no substitute.
     fn may_retire(&self, name: &str, instance: &Instance, reason: StopReason) -> bool {
         let Some((service, spec)) = self.services.get(name).zip(self.current_spec(name)) else { return true };
+        if spec.job.is_some() {
+            return true;
+        }
+
         let is_unwanted = self.is_removing_service(name)
             || service.slots.get(&instance.slot).is_none_or(|slot| slot.is_complete);
 
