@@ -55,11 +55,7 @@ pub(crate) fn waits_in_queue(view: &ServiceView<'_>) -> bool {
         return false;
     }
 
-    let stack = view.context.stack;
-    let mut deployed = stack.services.keys().filter_map(|name| stack.spec(name, stack.revision()));
-    let delays_deploy = view.service.rollout.phase.is_active()
-        && deployed.any(|other| other.job.is_none() || other.depends_on.contains_key(view.name));
-    !delays_deploy
+    !view.service.active_runs().any(|run| run.delays_deploy)
 }
 
 /// Gives up the instances on unreachable agents. A task with local data could run nowhere else, so it waits.

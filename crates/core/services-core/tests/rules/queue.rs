@@ -79,6 +79,15 @@ fn the_time_limit_stops_tasks_while_others_wait() {
 }
 
 #[test]
+fn a_later_deploy_gives_a_run_in_the_queue_no_deadline() {
+    let render = array("slow", 1, Job { timeout_ms: Some(30_000), ..Job::default() });
+    let mut cluster = Cluster::new(0);
+    cluster.deploy(std::slice::from_ref(&render)).run(700);
+    cluster.deploy(&[render, service("web", "v1", 0)]).run(60);
+    assert!(last_run(&cluster).is_queued());
+}
+
+#[test]
 fn a_scheduled_job_keeps_its_deadline() {
     let mut cluster = Cluster::new(0);
     cluster.deploy(&[array("slow", 1, Job { schedule: "1 0 * * *".into(), ..Job::default() })]).run(700);

@@ -167,6 +167,7 @@ impl Stack {
             last_task: None,
             request: None,
             tasks: RunTasks::default(),
+            delays_deploy: false,
         });
         service.last_scheduled = scheduled.unwrap_or(service.last_scheduled);
         Some(number)

@@ -61,6 +61,12 @@ impl Stack {
         Some(())
     }
 
+    /// Returns true if the newest revision has a service, or a job that depends on this one.
+    pub(super) fn has_service_or_dependent_of(&self, job: &str) -> bool {
+        let mut deployed = self.services.keys().filter_map(|name| self.spec(name, self.revision()));
+        deployed.any(|other| other.job.is_none() || other.depends_on.contains_key(job))
+    }
+
     /// Returns the tasks of a run that repeats what has not succeeded in the last one.
     pub(super) fn tasks_of_rerun(&self, job: &str) -> Result<RunTasks, StackError> {
         let refuse = |reason| Err(StackError::NoRerun { job: job.to_owned(), reason });

@@ -144,7 +144,10 @@ impl ApplyContext<'_> {
                     require_new_time(time)?;
                 }
                 require(service.active_runs().count() < ACTIVE_RUNS_MAX, "too many runs are active")?;
-                stack.start_run(at, name, scheduled, None).ok_or(UNKNOWN)?;
+                let number = stack.start_run(at, name, scheduled, None).ok_or(UNKNOWN)?;
+                let delays_deploy = scheduled.is_none() && stack.has_service_or_dependent_of(name);
+                let run = stack.service_mut(name).and_then(|job| job.run_mut(number)).ok_or(UNKNOWN)?;
+                run.delays_deploy = delays_deploy;
             }
             ServiceAction::OmitRun(time, state, reason) => {
                 require_new_time(time)?;

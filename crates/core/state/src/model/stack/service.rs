@@ -456,6 +456,10 @@ pub struct Run {
     /// The progress and the results.
     #[n(10)]
     pub tasks: RunTasks,
+    /// True if a deploy has started the run, and has more to finish than jobs that are independent of it.
+    /// The run then has deadlines. Later deploys do not change this.
+    #[n(11)]
+    pub delays_deploy: bool,
 }
 
 impl Run {
