@@ -7,7 +7,7 @@ use mesarch_state::{
         ACTIVE_RUNS_MAX, JobSpec, Overlap, Phase, Run, RunState, Slot, SlotId, StopReason, WaitReason,
     },
 };
-use mesarch_types::{Millis, WallMillis};
+use mesarch_types::{Millis, WallMillis, text::service_of_one_off};
 
 use crate::{
     agents::filter,
@@ -107,7 +107,8 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
     let mut orders = Orders::default();
     for run in view.service.active_runs() {
         let may_overlap = job.overlap == Overlap::Allow || on(Fault::OverlapRuns);
-        let is_blocked = !may_overlap && view.with_task().any(|other| other.instance.slot.run != run.number);
+        let overlaps = !may_overlap && view.with_task().any(|other| other.instance.slot.run != run.number);
+        let is_blocked = overlaps || old_data(view, run).is_some();
 
         let open = slots_of(view, run)
             .filter(|(id, slot)| is_open(view, slot, job) && attempt_in(view, *id).is_none());
@@ -123,6 +124,12 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
         }
     }
     orders
+}
+
+/// The path and the source of a run's data that a deploy has taken from its job or service.
+pub(crate) fn old_data<'a>(view: &ServiceView<'a>, run: &Run) -> Option<(&'a str, &'a str)> {
+    let owner = service_of_one_off(view.name).unwrap_or(view.name);
+    data::dropped_mount(view.spec_in(run.revision), view.context.stack.target_spec(owner))
 }
 
 /// The instance whose result a slot awaits.
@@ -194,7 +201,7 @@ fn end_run(view: &ServiceView<'_>, run: &Run, job: &JobSpec) -> Option<ServiceAc
     None
 }
 
-fn has_instances(view: &ServiceView<'_>, run: &Run) -> bool {
+pub(crate) fn has_instances(view: &ServiceView<'_>, run: &Run) -> bool {
     slots_of(view, run).any(|(id, _)| attempt_in(view, id).is_some())
 }
 

@@ -120,12 +120,11 @@ fn retire_without_slot(view: &ServiceView<'_>) -> Vec<ServiceAction> {
 /// its definition, so it would migrate or back up the old data.
 fn fail_runs_on_old_data(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let owner = service_of_one_off(view.name).unwrap_or(view.name);
-    let newest = view.context.stack.target_spec(owner);
 
     let mut actions = Vec::new();
     for run in view.service.active_runs() {
-        let Some((path, source)) = data::dropped_mount(view.spec_in(run.revision), newest) else { continue };
-        if view.service.instances.values().all(|instance| instance.slot.run != run.number) {
+        let Some((path, source)) = job::old_data(view, run) else { continue };
+        if !job::has_instances(view, run) {
             let reason =
                 format!("{owner} no longer keeps {source} in {path}; run it again after the rollout");
             actions.push(ServiceAction::EndRun(run.number, RunState::Failed, reason));

@@ -129,6 +129,20 @@ fn a_task_with_local_data_is_not_given_up() {
 }
 
 #[test]
+fn an_array_starts_no_further_task_on_data_that_a_deploy_has_dropped() {
+    let options = Job { schedule: "@yearly".into(), max_concurrent: Some(2), ..Job::default() };
+    let render = array("slow", 5, options);
+    let mut cluster = Cluster::with(&[with_volume(render.clone())]);
+    cluster.change(StackChange::RunJob("render".into())).run(5);
+    assert_eq!(cluster.tasks("render").len(), 2);
+
+    cluster.deploy(&[render]).run(5);
+    assert!(cluster.report(&cluster.task("render"), TaskState::Finished, None).run(5).is_empty());
+    finish_tasks(&mut cluster);
+    assert!(last_run(&cluster).reason.contains("no longer keeps"));
+}
+
+#[test]
 fn a_task_that_has_returned_since_the_decision_is_not_given_up() {
     let mut cluster = Cluster::with(&[array("slow", 1, three_attempts())]);
     let agent = cluster.task("render").agent;
