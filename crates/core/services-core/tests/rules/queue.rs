@@ -155,6 +155,21 @@ fn a_task_that_has_returned_since_the_decision_is_not_given_up() {
 }
 
 #[test]
+fn a_rerun_has_the_command_of_the_run_that_it_completes() {
+    let mut cluster =
+        Cluster::with(&[array("slow", 2, Job { schedule: "@yearly".into(), ..Job::default() })]);
+    let special = RunRequest { command: vec!["monday".into()], .."render".into() };
+    cluster.change(StackChange::RunJob(special)).run(5);
+    cluster.crash("render.1");
+    finish_tasks(&mut cluster);
+
+    cluster.change(StackChange::RunJob(RunRequest { only_failed: true, .."render".into() })).run(5);
+    assert_eq!(info(&cluster.task("render")).command.unwrap().arguments, ["monday"]);
+    finish_tasks(&mut cluster);
+    assert!(cluster.stack().services["render"].runs.iter().all(|run| run.request.is_none()));
+}
+
+#[test]
 fn a_rerun_starts_only_the_failed_indexes() {
     let rerun = || StackChange::RunJob(RunRequest { only_failed: true, .."render".into() });
     let mut cluster = Cluster::with(&[array("slow", 9, Job::default())]);

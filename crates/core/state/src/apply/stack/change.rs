@@ -433,9 +433,16 @@ impl Stack {
         request: RunRequest,
         inherited: Option<RunTasks>,
     ) -> Option<u32> {
+        let request = if request.changes_task() {
+            Some(request)
+        } else if request.only_failed {
+            self.services.get(job)?.last_run_with_tasks().and_then(|last| last.request.clone())
+        } else {
+            None
+        };
+
         let number = self.start_run(at, job, None, inherited)?;
-        let run = self.service_mut(job)?.runs.last_mut()?;
-        run.request = if request.changes_task() { Some(request) } else { None };
+        self.service_mut(job)?.runs.last_mut()?.request = request;
         Some(number)
     }
 

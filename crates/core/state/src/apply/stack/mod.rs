@@ -208,7 +208,6 @@ impl Stack {
         run.state = state;
         run.reason = reason.to_owned();
         run.end_time = Some(at.wall);
-        run.request = None;
         let mut unfinished = service.slots.iter().filter(|(id, slot)| id.run == number && !slot.is_complete);
         if let Some((_, failure)) = run.tasks.first_failure() {
             run.last_task = Some(failure.task.clone());
@@ -220,6 +219,7 @@ impl Stack {
         if !run.tasks.results.is_empty() {
             service.drop_results_except(number);
         }
+        service.drop_unneeded_requests();
         service.slots.retain(|slot, _| slot.run != number);
         if service.runs.len() - service.active_runs().count() > RUNS_KEPT {
             let oldest =

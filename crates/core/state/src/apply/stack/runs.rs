@@ -135,6 +135,16 @@ impl Service {
         }
     }
 
+    /// Drops the commands and variables of ended runs, unless a rerun may need them.
+    pub(super) fn drop_unneeded_requests(&mut self) {
+        let last = self.last_run_with_tasks().map(|run| run.number);
+        for run in self.runs.iter_mut().filter(|run| run.state != RunState::Running) {
+            if run.state == RunState::Succeeded || Some(run.number) != last {
+                run.request = None;
+            }
+        }
+    }
+
     /// Replaces a slot by its result, if its task has succeeded or has used its last attempt.
     fn close_if_finished(&mut self, id: SlotId, job: &JobSpec) -> Option<()> {
         let slot = self.slots.get(&id)?;

@@ -450,7 +450,7 @@ pub struct Run {
     /// The instance that has failed the run, or else the one that has ended last.
     #[n(8)]
     pub last_task: Option<TaskId>,
-    /// The request of an active run that has its own command or variables.
+    /// The run's own command or variables, while it is active or a rerun may need them.
     #[n(9)]
     pub request: Option<RunRequest>,
     /// The progress and the results.
