@@ -239,8 +239,12 @@ fn failure_of(view: &ServiceView<'_>, run: &Run) -> String {
 
     let host = view.context.state.host_of(&result.agent);
     if tasks.total > 1 {
+        let unfinished = match tasks.unfinished() {
+            0 => String::new(),
+            count => format!(" and {count} have no result"),
+        };
         format!(
-            "{} of {} tasks failed, first index {index} on {host}: {}",
+            "{} of {} tasks failed{unfinished}, first index {index} on {host}: {}",
             tasks.failed, tasks.total, result.message
         )
     } else if result.starts > result.attempts {

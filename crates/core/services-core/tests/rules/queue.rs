@@ -8,7 +8,7 @@ use mesarch_state::{
 };
 use mesarch_types::TaskState;
 
-use crate::cluster::*;
+use crate::{agents::restore, cluster::*};
 
 fn array(program: &str, tasks: u32, options: Job) -> pb::Service {
     pb::Service { replicas: Some(tasks), ..job("render", program, options) }
@@ -167,6 +167,20 @@ fn a_rerun_has_the_command_of_the_run_that_it_completes() {
     assert_eq!(info(&cluster.task("render")).command.unwrap().arguments, ["monday"]);
     finish_tasks(&mut cluster);
     assert!(cluster.stack().services["render"].runs.iter().all(|run| run.request.is_none()));
+}
+
+#[test]
+fn after_a_restore_an_array_names_its_missing_results_and_continues_only_on_request() {
+    let mut present = Cluster::with(&[array("slow", 5, Job { max_concurrent: Some(1), ..Job::default() })]);
+    present.crash("render.1").run(1);
+
+    let mut cluster = restore(present.clone(), &present);
+    cluster.change(StackChange::Resume).run(20);
+    finish_tasks(&mut cluster);
+    assert!(last_run(&cluster).reason.starts_with("1 of 5 tasks failed and 3 have no result"));
+
+    cluster.change(StackChange::RunJob(RunRequest { only_failed: true, .."render".into() })).run(5);
+    assert_eq!((last_run(&cluster).tasks.unfinished(), cluster.tasks("render").len()), (4, 1));
 }
 
 #[test]
