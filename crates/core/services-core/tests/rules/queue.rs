@@ -88,6 +88,15 @@ fn a_later_deploy_gives_a_run_in_the_queue_no_deadline() {
 }
 
 #[test]
+fn a_job_has_not_ended_before_its_run_exists() {
+    let mut cluster = Cluster::new(0);
+    cluster.deploy(&[array("slow", 1, Job::default())]);
+    while cluster.simulation.step(SHOP).1 {
+        assert!(!cluster.stack().has_ended());
+    }
+}
+
+#[test]
 fn a_scheduled_job_keeps_its_deadline() {
     let mut cluster = Cluster::new(0);
     cluster.deploy(&[array("slow", 1, Job { schedule: "1 0 * * *".into(), ..Job::default() })]).run(700);

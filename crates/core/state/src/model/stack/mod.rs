@@ -319,8 +319,13 @@ impl Stack {
         self.services.iter().all(|(name, service)| {
             let is_one_off =
                 self.current_spec(name).is_some_and(|spec| spec.job.is_some() && spec.schedule().is_none());
+            // The start of a rollout and that of its run are two steps.
+            let rollout = &service.rollout;
+            let awaits_run = rollout.phase.is_active()
+                && service.runs.last().is_none_or(|run| run.number < rollout.first_run);
             is_one_off
                 && service.next.is_none()
+                && !awaits_run
                 && service.instances.values().all(|instance| instance.is_given_up())
                 && service.active_runs().next().is_none()
         })
