@@ -221,7 +221,8 @@ impl Wakeup {
 }
 
 /// Interval of the decisions of a job in the queue. An offer wakes the job when its turn comes, so it polls
-/// only for new agents. All jobs together poll at a fixed rate, however long the queue is.
+/// only for agents that its request for offers excludes. All jobs together poll at a fixed rate, however long
+/// the queue is.
 fn queue_poll(context: &Context<'_>) -> Millis {
     let per_stack = QUEUE_POLL_MS_PER_STACK + context.state.counts().agents / AGENTS_PER_POLL_MS;
     Millis((per_stack * context.state.stack_count()) as u64).max(AGENTS_POLL)

@@ -250,6 +250,7 @@ fn choose<'a>(
             // The stack asks for offers even if nothing is free, so that it gets its share of what
             // becomes free.
             supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
+            supply.include_new_agents(view, &agents);
             supply.longest_wait.consider(view, request, &agents);
             return Err(reason);
         }
@@ -270,6 +271,7 @@ fn choose<'a>(
 
     if !best.lacking.is_empty() {
         supply.ask(view.name, target, best.lacking.scalars_only().quantities(), &agents, true);
+        supply.include_new_agents(view, &agents);
         supply.longest_wait.consider(view, request, &possible);
         supply.expect(best.agent, best.lacking);
     }

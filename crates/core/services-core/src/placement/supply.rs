@@ -20,10 +20,11 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
     agents::{
-        filter::Planned,
+        filter::{Planned, is_usable},
         resources::{Allocation, Held, allocate, free_quota, free_resources, quota_of, usable},
     },
-    context::{Pull, Target},
+    context::{Pull, ServiceView, Target},
+    job::waits_in_queue,
     orders::LAUNCHES_MAX,
     placement::demand::{LongestWait, declared},
 };
@@ -55,6 +56,7 @@ pub(crate) struct Supply<'a> {
     /// The resources that slots expect in offers, with the hosts and sizes to ask for.
     wanted: Vec<(AgentId, Resources)>,
     hosts: BTreeSet<&'a Arc<str>>,
+    takes_any_host: bool,
     sizes: Vec<Quantities>,
     pub(super) longest_wait: LongestWait,
     /// Hash of the slots that wait and of their agents. If it changes, an offer that was declined may be
@@ -84,6 +86,7 @@ impl<'a> Supply<'a> {
             fixed_ports: BTreeSet::new(),
             wanted: Vec::new(),
             hosts: BTreeSet::new(),
+            takes_any_host: false,
             sizes: Vec::new(),
             longest_wait: LongestWait::default(),
             key: 0,
@@ -198,6 +201,21 @@ impl<'a> Supply<'a> {
         }
     }
 
+    /// Names no hosts if a job in the queue has asked for all of them. The allocator then gives a new agent
+    /// to the first job in its order, and not to the first one that polls.
+    pub(super) fn include_new_agents(&mut self, view: &ServiceView<'_>, asked: &[&Agent]) {
+        if self.takes_any_host || !waits_in_queue(view) || !view.spec.placement.constraints.is_empty() {
+            return;
+        }
+
+        let usable = self.state.agents().filter(|agent| is_usable(view, agent));
+        if usable.take(asked.len() + 1).count() == asked.len() {
+            self.takes_any_host = true;
+            // An unsuitable new agent changes nothing else in the key.
+            self.key = self.key.wrapping_add(1);
+        }
+    }
+
     /// Declines the offers that the step does not use, and asks for the missing ones. Returns the resources
     /// that slots expect.
     pub(crate) fn answer_offers(self, step: &mut StepStack) -> Vec<(AgentId, Resources)> {
@@ -238,7 +256,7 @@ impl<'a> Supply<'a> {
         rules
             .min_allocatable
             .insert(role.clone(), if takes_any_size { Vec::new() } else { self.sizes.clone() });
-        if self.hosts.len() <= HOSTS_MAX {
+        if self.hosts.len() <= HOSTS_MAX && !self.takes_any_host {
             let groups = self.hosts.iter().map(|host| {
                 let predicate = Predicate::TextEquals(Arc::clone(host));
                 vec![Constraint { selector: Selector::Hostname, predicate }]

@@ -97,6 +97,23 @@ fn a_job_has_not_ended_before_its_run_exists() {
 }
 
 #[test]
+fn a_job_in_the_queue_asks_for_any_agent_also_after_it_has_seen_room() {
+    let names_hosts = |cluster: &Cluster| {
+        !cluster.state().framework(&cluster.stack().framework).unwrap().spec.rules.constraints.is_empty()
+    };
+    let mut cluster = Cluster::new(2);
+    cluster.deploy(&[array("slow", 9, Job::default())]).run(10);
+    assert!(!names_hosts(&cluster));
+
+    // The offer of this agent does not come, as if an older job had it.
+    cluster.add_agent();
+    while let Some(step) = cluster.next_step() {
+        assert_eq!(cluster.apply(Command::StepStack(step)), Outcome::Done);
+        assert!(!names_hosts(&cluster));
+    }
+}
+
+#[test]
 fn a_scheduled_job_keeps_its_deadline() {
     let mut cluster = Cluster::new(0);
     cluster.deploy(&[array("slow", 1, Job { schedule: "1 0 * * *".into(), ..Job::default() })]).run(700);

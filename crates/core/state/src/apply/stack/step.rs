@@ -20,7 +20,9 @@ use crate::{
         AnswerInverseOffers, DeclineOffers, FrameworkRoles, InstanceLaunch, Launch, OfferRequest,
         PlaceChange, Refuse, RequestKill, ServiceAction, SlotDemand, StepStack, TaskSpec, ValidatedTask,
     },
-    model::stack::{ACTIVE_RUNS_MAX, EventKind, Instance, Phase, Place, Run, Slot, Stack, StopReason},
+    model::stack::{
+        ACTIVE_RUNS_MAX, EventKind, Instance, Phase, Place, Run, Slot, Stack, StopReason, WaitReason,
+    },
     outcome::{CommandRejection, Outcome},
 };
 
@@ -133,7 +135,18 @@ impl ApplyContext<'_> {
                 service.slots.remove(&id).ok_or(UNKNOWN)?;
             }
             ServiceAction::SetWait(id, reason) => {
-                service.slot_mut(id).ok_or(UNKNOWN)?.wait = reason.map(|reason| (reason, at.now));
+                let slot = service.slot_mut(id).ok_or(UNKNOWN)?;
+                // A job that sees room continues its wait. In a new one, it would take only its best agent,
+                // and younger jobs would get the others.
+                let since = match (slot.wait, reason) {
+                    (Some((WaitReason::Resources | WaitReason::Quota, since)), Some(WaitReason::Offer))
+                        if id.run > 0 =>
+                    {
+                        since
+                    }
+                    _ => at.now,
+                };
+                slot.wait = reason.map(|reason| (reason, since));
             }
             ServiceAction::Retire(task, reason) => self.retire(stack, &task, reason)?,
             ServiceAction::GiveUp(task) => {
