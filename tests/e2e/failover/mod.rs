@@ -12,3 +12,4 @@ mod snapshot_transfer;
 pub(crate) mod state_divergence;
 pub(crate) mod state_invariants;
 mod terms;
+mod waiting_jobs;
