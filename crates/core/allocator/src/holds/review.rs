@@ -161,7 +161,9 @@ impl Allocator {
             let is_paused = self.now < waiting.wait.no_hold_before.max(waiting.next_search);
             let hoards = self.clients.hoarding.has(client.0);
             if has_waited && !is_paused && !hoards && self.is_first_in_team(client, precedence) {
-                let needs_pieces = precedence == HoldPrecedence::Ordinary && !waiting.is_overtaken;
+                let takes_over = self.hold_of_team(&self.clients.get(client).role).is_some();
+                let needs_pieces =
+                    precedence == HoldPrecedence::Ordinary && !waiting.is_overtaken && !takes_over;
                 applicants.push(Applicant {
                     client,
                     precedence,
@@ -209,7 +211,16 @@ impl Allocator {
 
     /// Returns true if the client's top-level role has no hold, or one that must yield.
     fn is_first_in_team(&self, client: ClientIx, precedence: HoldPrecedence) -> bool {
-        self.hold_of_team(&self.clients.get(client).role).is_none_or(|(_, hold)| precedence < hold.precedence)
+        let Some((owner, hold)) = self.hold_of_team(&self.clients.get(client).role) else { return true };
+        self.yields_to(owner, client) || (precedence < hold.precedence && !self.yields_to(client, owner))
+    }
+
+    /// Returns true for a waiting job and a waiting service of one role. A job's hold can last for hours, and
+    /// must not keep its team from deploying.
+    fn yields_to(&self, job: ClientIx, service: ClientIx) -> bool {
+        self.clients.get(job).role == self.clients.get(service).role
+            && self.holds.waiting[&job].demand.kind == DemandKind::Job
+            && self.holds.waiting[&service].demand.kind != DemandKind::Job
     }
 
     fn try_grant(&mut self, applicant: &Applicant, workload: &impl Workload) {

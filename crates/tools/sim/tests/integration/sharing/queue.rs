@@ -62,6 +62,20 @@ fn a_service_starts_before_an_older_job_of_its_role() {
 }
 
 #[test]
+fn the_hold_of_a_job_does_not_keep_its_role_from_deploying() {
+    let mut cluster = Cluster::new(1);
+    cluster.start(Work { seconds: ENDLESS, ..Work::job("blocker", "b") });
+    cluster.submit(Work { cpus: 4, ..Work::job("large", "a") });
+    cluster.run(60);
+    // The hold begins now, and may last as long as the job has waited.
+    cluster.set_guarantee("a", "cpus:4");
+    cluster.run(10);
+    cluster.submit(Work::service("web", "a"));
+
+    assert_at_most(cluster.seconds_until_start("web"), 15.0);
+}
+
+#[test]
 fn tasks_with_retries_run_again_when_their_agent_is_unreachable() {
     let mut cluster = Cluster::new(4);
     cluster.set_limit("a", "cpus:12");
