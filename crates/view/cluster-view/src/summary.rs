@@ -106,6 +106,11 @@ impl View {
         reasons
     }
 
+    /// Returns the services that would lack room after the loss of one agent, as `STACK/SERVICE`.
+    pub fn services_without_spare_room(&self) -> &[String] {
+        self.without_spare_room.get_or_init(|| self.find_without_spare_room())
+    }
+
     /// Hidden services compete for the same room, but are not named.
     fn find_without_spare_room(&self) -> Vec<String> {
         let Some(state) = &self.state_with_load else { return Vec::new() };
@@ -150,10 +155,7 @@ impl View {
             resources: totals.capacity.kinds().map(capacity).collect(),
             problems: self.problems(health),
             agents_without_limits: totals.agents_without_limits,
-            services_without_spare_room: self
-                .without_spare_room
-                .get_or_init(|| self.find_without_spare_room())
-                .clone(),
+            services_without_spare_room: self.services_without_spare_room().to_vec(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use maud::{Markup, html};
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
-use mesarch_types::WallMillis;
+use mesarch_types::{WallMillis, text::first_few};
 
 use crate::{
     PageContext, Section,
@@ -57,6 +57,18 @@ impl PageContext {
                 && problem.ids.iter().any(|id| id == agent)
         });
         html! { @for problem in &problems { (problem_note(problem)) } }
+    }
+
+    pub(super) fn spare_room_warning(&self) -> Markup {
+        let services = self.view.services_without_spare_room();
+        html! {
+            @if !services.is_empty() {
+                p.note.warn {
+                    b { "The loss of one agent would leave no room for " (first_few(services)) ". " }
+                    "Add an agent, reserve less, or make batch work preemptible."
+                }
+            }
+        }
     }
 
     pub(super) fn attention_list(&self, problems: &[Problem]) -> Markup {

@@ -134,6 +134,7 @@ impl PageContext {
         html! {
             (status_head(&title, &self.leadership_summary(), html! {}))
             (self.attention_list(&problems))
+            (self.spare_room_warning())
             @if self.view.agents.is_empty() {
                 (self.first_agent_hint())
             } @else if self.sees_no_work() {

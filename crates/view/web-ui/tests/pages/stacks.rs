@@ -443,6 +443,21 @@ fn a_pause_is_a_problem_unless_a_user_wants_it() {
 }
 
 #[test]
+fn the_overview_warns_if_the_loss_of_an_agent_would_leave_no_room() {
+    let mut spec = service(1);
+    spec.template.volumes.clear();
+    spec.template.update_fingerprint();
+    let mut shop = Shop::new(spec, false);
+    shop.launch(Some(true));
+    shop.act([CompleteSlot(SLOT), CompleteRollout]);
+
+    let spare = shop.cluster.agent("node2", "z", "cpus:1;mem:1024;ports:[80-80]");
+    let batch = shop.cluster.framework("batch", "bob", "batch");
+    shop.cluster.launch(&batch, &spare, &["task".into()], None);
+    assert_contains(&shop.cluster.browser(None).open("/").html, "would leave no room for shop/web");
+}
+
+#[test]
 fn a_stack_has_an_exact_name_and_its_framework_a_short_id_and_no_problems() {
     let mut shop = Shop::new(service(1), false);
     let view = shop.view_after(0);
