@@ -362,7 +362,7 @@ pub const METRICS: &[Metric] = &[
         "mesarch_cluster_frameworks",
         Kind::Gauge,
         Unit::Count,
-        "Frameworks by state: active or disconnected.",
+        "Frameworks by state: active, queued or disconnected.",
     ),
     metric(
         "mesarch_cluster_framework_missing",

@@ -29,7 +29,7 @@ use crate::{
     AgentHealth, AgentState, FrameworkState, StackRow, Totals,
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
-    reports,
+    reports, stacks,
 };
 
 /// The part of one state that a user may see.
@@ -376,11 +376,13 @@ impl View {
             let name = Some(&*framework.spec.name).filter(|name| !name.trim().is_empty());
             let id = framework.id.as_str();
 
+            let is_queued = state.stack_of(&framework.id).is_some_and(|stack| stacks::is_queued(stack));
             let (state, since) = match (removed, &framework.connection) {
                 (Some(at), _) => (FrameworkState::Removed, Some(at)),
                 (_, Connection::Disconnected { at, .. }) => {
                     (FrameworkState::Disconnected, Some(self.wall_time(*at)))
                 }
+                _ if is_queued => (FrameworkState::Queued, None),
                 _ => (FrameworkState::Active, None),
             };
 

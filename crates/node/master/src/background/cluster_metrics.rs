@@ -124,7 +124,7 @@ fn record_agents(view: &View) {
 
 fn record_frameworks(view: &View) {
     let in_state = |state| view.frameworks.iter().filter(move |row| row.state == state);
-    for state in [FrameworkState::Active, FrameworkState::Disconnected] {
+    for state in [FrameworkState::Active, FrameworkState::Queued, FrameworkState::Disconnected] {
         gauge!("mesarch_cluster_frameworks", "state" => state.to_string())
             .set(in_state(state).count() as f64);
     }

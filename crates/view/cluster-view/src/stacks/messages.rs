@@ -125,7 +125,7 @@ impl StackRow {
 
     pub(super) fn run_message(&self, job: &Service, run: &Run) -> StackRun {
         let state = match run.state {
-            RunState::Running if run.is_queued() => stack_run::State::Queued,
+            RunState::Running if runs::is_queued(job, run) => stack_run::State::Queued,
             RunState::Running => stack_run::State::Running,
             RunState::Succeeded => stack_run::State::Succeeded,
             RunState::Failed => stack_run::State::Failed,
@@ -266,7 +266,7 @@ impl View {
         };
         parts.extend(service.failed_run().or(record.runs.last()).and_then(result));
         let active = record.active_runs().last();
-        parts.extend(active.map(|run| self.progress_text(run)));
+        parts.extend(active.map(|run| self.progress_text(record, run)));
         parts.extend(self.obstacle(row, service));
         parts.extend(row.completion_text(service));
         if parts.is_empty() && !spec.published.is_empty() {
@@ -282,9 +282,9 @@ impl View {
         parts
     }
 
-    fn progress_text(&self, run: &Run) -> String {
+    fn progress_text(&self, job: &Service, run: &Run) -> String {
         let tasks = &run.tasks;
-        let verb = if run.is_queued() { "queued" } else { "active, submitted" };
+        let verb = if runs::is_queued(job, run) { "queued" } else { "active, submitted" };
         let text = format!("run {} {verb} {}", run.number, self.ago(run.start_time));
         if tasks.total <= 1 {
             return text;

@@ -6,7 +6,7 @@
 mod messages;
 mod problems;
 mod revisions;
-mod runs;
+pub(crate) mod runs;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -174,10 +174,12 @@ impl ServiceRow {
     }
 }
 
-/// Returns true if a stack has only jobs, and their active runs have launched nothing yet.
-fn is_queued(services: &[ServiceRow]) -> bool {
-    let mut runs = services.iter().flat_map(|service| service.record.active_runs()).peekable();
-    services.iter().all(ServiceRow::is_job) && runs.peek().is_some() && runs.all(Run::is_queued)
+/// Returns true if a stack has only jobs, and their active runs are queued.
+pub(crate) fn is_queued(stack: &Stack) -> bool {
+    let is_job = |name: &str| stack.current_spec(name).is_some_and(|spec| spec.job.is_some());
+    stack.services.keys().all(|name| is_job(name))
+        && stack.services.values().any(|job| job.active_runs().next().is_some())
+        && stack.services.values().all(|job| job.active_runs().all(|run| runs::is_queued(job, run)))
 }
 
 fn instances_by_slot(service: &Service) -> BTreeMap<SlotId, Vec<(&TaskId, &Instance)>> {
@@ -222,7 +224,7 @@ impl View {
             _ if stack.is_removing => StackState::Removing,
             _ if stack.pause.is_some() => StackState::Paused,
             StackState::Running if stack.has_ended() => StackState::Ended,
-            StackState::Running if is_queued(&services) => StackState::Queued,
+            StackState::Running if is_queued(stack) => StackState::Queued,
             state => state,
         };
         StackRow { stack: stack.clone(), state, services, shows_instances: self.shows_instances(stack) }

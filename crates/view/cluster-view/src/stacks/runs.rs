@@ -120,7 +120,17 @@ impl View {
     }
 }
 
-pub(super) fn counts(job: &Service, run: &Run) -> RunCounts {
+/// Returns true if a run has launched nothing yet, or is back in the queue, for example after a preemption.
+pub(crate) fn is_queued(job: &Service, run: &Run) -> bool {
+    if run.is_queued() {
+        return true;
+    }
+
+    let mut waits = job.slots.iter().filter(|(id, _)| id.run == run.number).filter_map(|(_, slot)| slot.wait);
+    waits.any(|(reason, _)| reason.is_unplaceable()) && attempts_of(job, run).is_empty()
+}
+
+pub(crate) fn counts(job: &Service, run: &Run) -> RunCounts {
     let tasks = &run.tasks;
     let finished = RunCounts {
         total: tasks.total,

@@ -122,6 +122,7 @@ impl PageContext {
             (_, Some(Code::FrameworkStarving)) => (Tone::Warn, "Gets no offers"),
             (_, Some(Code::FrameworkHoarding)) => (Tone::Warn, "Does not answer offers"),
             (FrameworkState::Active, _) => (Tone::Run, "Active"),
+            (FrameworkState::Queued, _) => (Tone::Wait, "Queued"),
             (FrameworkState::Disconnected, _) => (Tone::Lost, "Disconnected"),
             (FrameworkState::Removed, _) => (Tone::Off, "Removed"),
         };

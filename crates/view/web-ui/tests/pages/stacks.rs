@@ -707,6 +707,22 @@ fn a_queued_job_is_a_problem_only_if_it_lacks_more_than_room() {
 }
 
 #[test]
+fn a_job_and_its_framework_are_queued_whenever_no_task_has_room() {
+    let mut shop = Shop::new(ServiceSpec { replicas: Some(2), ..job(None) }, false);
+    let states = |shop: &Shop| {
+        let framework = shop.view_after(0).frameworks[0].state;
+        format!("{} {} {framework}", shop.get().state(), shop.web().runs[0].state())
+    };
+    shop.act([StartRun(None), SetWait(SlotId::of_task(1, 1), Some(WaitReason::Resources))]);
+    assert_eq!(states(&shop), "queued queued queued");
+
+    let task = shop.launch(Some(true));
+    assert_eq!(states(&shop), "running running active");
+    shop.cluster.fail(&FRAMEWORK.into(), task.as_str(), "boom");
+    assert_eq!(states(&shop), "queued queued queued");
+}
+
+#[test]
 fn the_report_of_a_run_counts_and_filters_its_tasks() {
     use cluster::run_task::State;
     let mut shop = Shop::new(ServiceSpec { replicas: Some(20), ..job(None) }, false);
