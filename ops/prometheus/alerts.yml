@@ -291,13 +291,12 @@ groups:
           summary: '{{ $value | humanizePercentage }} of the {{ $labels.resource }} of {{ $labels.job }} are allocated'
           runbook: ops/docs/reference/alerts.md#mesarchclusterfull
 
-      - alert: MesarchRoleStarving
-        expr: max by (job, role) (max_over_time(mesarch_role_starving_frameworks[1m]))
-        for: 15m
+      - alert: MesarchLongWait
+        expr: max by (job, role) (max_over_time(mesarch_role_queue_wait_seconds{role!~"(.*/)?preemptible"}[1m])) > 60 * 60
         labels: {severity: warning}
         annotations:
-          summary: 'A framework of the role {{ $labels.role }} gets no offers'
-          runbook: ops/docs/reference/alerts.md#mesarchrolestarving
+          summary: 'Work of the role {{ $labels.role }} has waited for resources for {{ $value | humanizeDuration }}'
+          runbook: ops/docs/reference/alerts.md#mesarchlongwait
 
       - alert: MesarchRoleAtLimit
         expr: |

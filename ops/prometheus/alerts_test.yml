@@ -224,13 +224,14 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchClusterFull",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
 
-  - name: MesarchRoleStarving
+  - name: MesarchLongWait
     interval: 1m
     input_series:
-      - {series: 'mesarch_role_starving_frameworks{job="m",instance="a",mesarch_component="master",role="web"}', values: _x50 1x4 _x5 1x120}
-    alert_rule_test: [{alertname: MesarchRoleStarving, eval_time: 59m, exp_alerts: []}]
+      - {series: 'mesarch_role_queue_wait_seconds{job="m",instance="a",mesarch_component="master",role="web"}', values: 0+60x120}
+      - {series: 'mesarch_role_queue_wait_seconds{job="m",instance="a",mesarch_component="master",role="web/preemptible"}', values: 0+60x120}
+    alert_rule_test: [{alertname: MesarchLongWait, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
-      - {expr: 'count(ALERTS{alertname="MesarchRoleStarving",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+      - {expr: 'count(ALERTS{alertname="MesarchLongWait",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
 
   - name: MesarchRoleAtLimit
     interval: 1m

@@ -437,6 +437,7 @@ async fn stopping_for_others() -> Result<()> {
         ("/v1/tasks?name=run-", 400, "/error/code", json!("ambiguous")),
         ("/v1/tasks?stat=failed", 400, "/error/code", json!("invalid")),
         ("/v1/agents?name=x", 404, "/error/code", json!("not_found")),
+        ("/v1/queue?role=none", 200, "/entries", json!([])),
         ("/v1/events?wait_ms=60001", 400, "/error/code", json!("invalid")),
     ] {
         let reply = access.get(mesarch_client::MachineRole::Master, &master, path).await?;
@@ -450,6 +451,36 @@ async fn stopping_for_others() -> Result<()> {
 #[ignore = "slow"]
 async fn owners_and_administrators_stop_tasks_and_the_history_names_them() {
     stopping_for_others().await.unwrap();
+}
+
+async fn queue() -> Result<()> {
+    let (mut cluster, shell) = cluster(3, 1, &["--resources=cpus:1;mem:1G"]).await?;
+    shell.out("run --detach --name first --cpus 1 sleep 600").await?;
+    shell.shows("status", &["1 running"]).await?;
+    shell.shows("queue", &["Nothing waits"]).await?;
+
+    shell.out("run --detach --name second --cpus 1 true").await?;
+    shell.out("run --detach --name huge --cpus 64 true").await?;
+    let _borrower = Running::start(shell.command("run --name borrower --preemptible --cpus 1 true", "")?)?;
+    let texts = ["second", "borrower", "tasks of", "no matching agent is large enough"];
+    shell.shows("queue", &texts).await?;
+    shell.shows("status", &["1 framework, 2 jobs"]).await?;
+    let before = shell.json("queue").await?["entries"][0].clone();
+    ensure!(before["position"] == 1 && before["type"] == "job", "{before}");
+
+    cluster.kill_leader().await?;
+    wait_for("the same wait at the new leader", async || {
+        let queue = shell.json("queue").await.ok()?;
+        let is_same = ["name", "position", "since"].iter().all(|key| queue["entries"][0][key] == before[key]);
+        (is_same && queue["source"]["is_leader"] == true).then_some(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn the_queue_says_who_waits_also_after_a_failover() {
+    queue().await.unwrap();
 }
 
 async fn spare_room() -> Result<()> {

@@ -366,7 +366,7 @@ async fn framework_apis() -> Result<()> {
 }
 
 /// Methods of our own services that every user may call.
-const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority GetCaller Summarize List Get Resolve Complete ListEvents GetRevision GetRun ListVolumes";
+const METHODS_OF_EVERY_USER: &str = "Status Members GetWeights GetQuota GetPriorities GetPolicy GetWhitelist GetAuthority GetCaller Summarize GetQueue List Get Resolve Complete ListEvents GetRevision GetRun ListVolumes";
 /// Methods whose ACLs depend on their arguments. `mesos_api` covers their operations.
 const METHODS_WITH_OBJECTS: &str = "SetWeights SetQuota Reserve Unreserve CreateVolumes DestroyVolumes Explain KillTasks RemoveFramework Change Plan RemoveVolume";
 

@@ -54,7 +54,12 @@ impl Prometheus {
         fs::write(folder.join("prometheus.yml"), config)?;
         fs::write(
             folder.join("alerts.yml"),
-            rules.collect::<Vec<_>>().join("\n").replace("[1m]", "[5s]").replace("25 * 3600", "5"),
+            rules
+                .collect::<Vec<_>>()
+                .join("\n")
+                .replace("[1m]", "[5s]")
+                .replace("25 * 3600", "5")
+                .replace("> 60 * 60", "> 5"),
         )?;
         fs::write(folder.join("mesarch-ca.pem"), ca.unwrap_or_default())?;
 

@@ -61,7 +61,7 @@ async fn fill(cluster: &Cluster, prometheus: &Prometheus) -> Result<Running> {
     let in_role = succeed(cluster, "run --detach --role eng --tasks 12 --cpus 0.25 --mem 32 sleep 600");
     prometheus.expect(&[r#"MesarchRoleAtLimit,role="eng""#], in_role).await?;
     let wait = async { Running::start(command(cluster, "run --quiet --role eng true")?) };
-    let waiting = prometheus.expect(&[r#"MesarchRoleStarving,role="eng""#], wait).await?;
+    let waiting = prometheus.expect(&[r#"MesarchLongWait,role="eng""#], wait).await?;
     let rest = succeed(cluster, "run --detach --tasks 3 --cpus 0.25 --mem 32 sleep 600");
     prometheus.expect(&[r#"MesarchClusterFull,resource="cpus""#], rest).await?;
     Ok(waiting)
@@ -82,6 +82,8 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
         ("sum(mesarch_agent_tasks)", 16.0),
         (r#"mesarch_cluster_capacity{resource="mem"}"#, f64::from(4096) * f64::from(1 << 20)),
         (r#"mesarch_role_allocated{role="eng",resource="cpus"}"#, 3.0),
+        (r#"mesarch_role_queue_entries{role="eng"}"#, 1.0),
+        (r#"mesarch_cluster_queue_entries{cause="blocked"}"#, 1.0),
         // Followers count too, so a failover loses nothing.
         (
             r#"count(round(rate(mesarch_role_allocated_seconds_total{role="eng",resource="cpus"}[10s])) == 3)"#,
@@ -135,6 +137,8 @@ async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<
         let transfer = async || succeed(cluster, "members transfer").await.ok();
         wait_for("a transfer of the leadership", transfer).await?;
     }
+    // Former leaders report no queue.
+    prometheus.shows(r#"sum(mesarch_cluster_queue_entries{cause="blocked"})"#, 1.0).await?;
     prometheus.wait_for_alert("MesarchLeaderChanges", true).await
 }
 

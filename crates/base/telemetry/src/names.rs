@@ -432,10 +432,28 @@ pub const METRICS: &[Metric] = &[
         "Unix time at which the last backup was requested from a leader; missing if the audit log has none.",
     ),
     metric(
-        "mesarch_role_starving_frameworks",
+        "mesarch_cluster_queue_entries",
         Kind::Gauge,
         Unit::Count,
-        "Frameworks that want offers for a role, and in this role hold nothing, have declined nothing and get nothing.",
+        "Jobs, services and frameworks that wait for resources, by cause: room, hold, quota or blocked.",
+    ),
+    metric(
+        "mesarch_role_queue_entries",
+        Kind::Gauge,
+        Unit::Count,
+        "Jobs, services and frameworks of a role that wait for resources; missing if none waits.",
+    ),
+    metric(
+        "mesarch_role_queue_wait_seconds",
+        Kind::Gauge,
+        Unit::Seconds,
+        "Age of the longest present wait in a role; missing if nothing waits.",
+    ),
+    metric(
+        "mesarch_role_queue_demand",
+        Kind::Gauge,
+        Unit::Count,
+        "Resources of the waiting tasks of a role, with one task for each framework; cpus in cores, mem and disk in bytes.",
     ),
 ];
 
@@ -652,12 +670,6 @@ pub const FURTHER: &[Metric] = &[
         Kind::Gauge,
         Unit::Count,
         "Frameworks that come last until they answer an offer, because they have let one expire.",
-    ),
-    metric(
-        "mesarch_allocator_starving",
-        Kind::Gauge,
-        Unit::Count,
-        "Frameworks that want offers but have no resources and got no offer for ten allocation intervals, counted once per role.",
     ),
     metric(
         "mesarch_agent_launch_failures_total",

@@ -23,10 +23,6 @@ use crate::{
     settings::Whitelist,
 };
 
-/// Number of ticks without an offer after which a client counts as starving. The client must want offers and
-/// hold nothing.
-pub(crate) const STARVING_TICKS: u64 = 10;
-
 /// The planner's index over agents, frameworks, held resources and offer filters.
 ///
 /// Changes may arrive in any order. For example, held resources may be recorded before their agent or

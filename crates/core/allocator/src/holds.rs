@@ -18,6 +18,7 @@
 
 mod booking;
 mod placement;
+mod queue;
 mod review;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use mesarch_types::{
 };
 
 pub use placement::Workload;
+pub use queue::{QueuedClient, smallest_offer};
 
 use crate::{
     allocator::Allocator,
@@ -48,8 +50,6 @@ pub struct Waiter {
     pub demand: Demand,
     /// The start of the wait, and the hold.
     pub wait: Wait,
-    /// The waiter of the same top-level role that is directly ahead.
-    pub behind: Option<FrameworkId>,
 }
 
 /// The clients with a demand, and their holds.
@@ -117,9 +117,8 @@ impl Allocator {
         let demand = match declared {
             Some(demand) => demand.clone(),
             None => {
-                let sizes = self.clients.view_of(client)?.min_allocatable.get(&entry.role)?.iter();
-                let smallest = sizes.reduce(|least, size| if least.contains(size) { size } else { least })?;
-                Demand::one_task(smallest.clone())
+                let sizes = self.clients.view_of(client)?.min_allocatable.get(&entry.role)?;
+                Demand::one_task(smallest_offer(sizes)?.clone())
             }
         };
         if demand.size.is_empty() { None } else { Some(demand) }
@@ -245,19 +244,17 @@ impl Allocator {
         *least = Quantities::min(least, &size);
     }
 
-    /// Lists the waiting frameworks: first those with holds, then the others in the order of offers.
+    /// Lists the demands with their waits and holds, for tests. Users see [`Allocator::queue`].
     pub fn waiters(&mut self) -> Vec<Waiter> {
         self.refresh_order();
         let mut others: Vec<ClientIx> = self.holds.without_hold().map(|(client, _)| client).collect();
         others.sort_by(|left, right| self.compare_clients(*left, *right));
 
-        let mut last_of_team = BTreeMap::new();
         let mut waiters = Vec::new();
         for client in self.owners_in_order().into_iter().chain(others) {
             let WaitingClient { demand, wait, .. } = &self.holds.waiting[&client];
             let (framework, role) = self.names_of(client);
-            let behind = last_of_team.insert(role.top_level().to_owned(), framework.clone());
-            waiters.push(Waiter { framework, role, demand: demand.clone(), wait: wait.clone(), behind });
+            waiters.push(Waiter { framework, role, demand: demand.clone(), wait: wait.clone() });
         }
         waiters
     }

@@ -69,7 +69,7 @@
 //!   contribute to one offer, it counts as one allocation, not two.
 //! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets
 //!   only what others decline, and starves if they decline nothing. Guarantees still come first.
-//!   [`Allocator::starving`] counts starving frameworks.
+//!   [`Allocator::queue`] lists starving frameworks.
 //! - **Patterns in constraints** have the syntax of RE2 but run on another engine. `\C` means a character.
 //!   Look-around and back references are rejected, as in RE2. The limits are the number of steps (100,
 //!   counted as in RE2) and bytes (1024) instead of memory. If this version cannot compile a stored pattern,
@@ -116,7 +116,7 @@ pub use allocator::{Allocator, RecoveryCause, Stats};
 pub use config::Config;
 pub use drf::Drf;
 pub use explain::{Reason, Why};
-pub use holds::{Waiter, Workload};
+pub use holds::{QueuedClient, Waiter, Workload, smallest_offer};
 pub use inverse_offers::InversePlan;
 pub use offer_expiry::IssuedOffer;
 pub use policy::{Contender, Policies, Policy, Rank, Ranking};

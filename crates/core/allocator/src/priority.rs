@@ -3,7 +3,7 @@
 //! A role's priority orders its whole subtree among the sibling roles. A framework's priority orders it
 //! within its role. Contenders with equal priority share by dominant share. Frameworks with low priority only
 //! get what others decline, and starve if they decline nothing
-//! ([`Allocator::starving`](crate::Allocator::starving) counts them). Quota guarantees are served before any
+//! ([`Allocator::queue`](crate::Allocator::queue) lists them). Quota guarantees are served before any
 //! priority.
 
 use crate::{Contender, Drf, Policy, Rank};

@@ -1,10 +1,10 @@
 //! Queries on the allocator's accounting.
 
-use mesarch_types::{AgentId, FrameworkId, Millis, Quantities, Resources, Role};
+use mesarch_types::{AgentId, FrameworkId, Quantities, Resources, Role};
 
 use crate::{
     Share,
-    allocator::{Allocator, STARVING_TICKS, Stats},
+    allocator::{Allocator, Stats},
     index::{ClientIx, NodeIx},
 };
 
@@ -83,22 +83,5 @@ impl Allocator {
             filters_evicted: self.filters.evicted,
             mismatches: self.mismatches,
         }
-    }
-
-    /// Returns the number of clients (frameworks in one role) that want offers, hold nothing and have got
-    /// nothing for ten ticks, for example because a whitelist excludes all agents. Under strict priority,
-    /// clients of low priority can starve as well. `now` is cluster time.
-    pub fn starving(&self, now: Millis) -> u32 {
-        self.starving_clients(now).count() as u32
-    }
-
-    /// Returns the framework and the role of each client that [`starving`](Self::starving) counts.
-    pub fn starving_clients(&self, now: Millis) -> impl Iterator<Item = (&FrameworkId, &Role)> {
-        let round = self.config.round(now);
-        let wanting = self.clients.wanting.ones().map(|number| self.clients.get(ClientIx(number)));
-        let starving = wanting.filter(move |client| {
-            client.holds_on == 0 && round.saturating_sub(client.unserved_since) >= STARVING_TICKS
-        });
-        starving.map(|client| (&self.clients.frameworks[client.framework].id, &client.role))
     }
 }

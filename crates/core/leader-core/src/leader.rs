@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_allocator::{Waiter, Why};
+use mesarch_allocator::{QueuedClient, Waiter, Why};
 use mesarch_state::{
     Change, Command, Effect, Outcome, State,
     command::{ExecutorKey, RecordConditions, RescindOffers},
     model::Attachment,
     open_work_of_framework,
 };
-use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, LaunchId, Millis, Role};
+use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, LaunchId, Millis};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -132,16 +132,9 @@ impl Leader {
         self.components.index.check(&self.shared.config, state)
     }
 
-    /// Returns the number of frameworks that starve, see
-    /// [`Allocator::starving`](mesarch_allocator::Allocator::starving).
-    pub fn starving(&self, now: Millis) -> u32 {
-        self.components.index.allocator.starving(now)
-    }
-
-    /// The frameworks that [`starving`](Self::starving) counts, each with the role in which it starves.
-    pub fn starving_clients(&self, now: Millis) -> Vec<(FrameworkId, Role)> {
-        let clients = self.components.index.allocator.starving_clients(now);
-        clients.map(|(framework, role)| (framework.clone(), role.clone())).collect()
+    /// Lists the frameworks that wait for offers, in the order in which they are served. Borrowers are last.
+    pub fn queue(&mut self, now: Millis) -> Vec<QueuedClient> {
+        self.components.index.allocators_mut().flat_map(|allocator| allocator.queue(now)).collect()
     }
 
     /// Returns the number of frameworks that come last, because they have answered no offer since one
@@ -166,7 +159,7 @@ impl Leader {
         self.shared.timers.failover_ends()
     }
 
-    /// Lists the frameworks that wait for an offer of a declared size, in the order in which they are served.
+    /// Lists the demands of regular work with their waits and holds, for tests.
     pub fn waiters(&mut self) -> Vec<Waiter> {
         self.components.index.allocator.waiters()
     }

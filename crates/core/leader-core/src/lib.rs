@@ -39,7 +39,7 @@ mod silence;
 mod step_context;
 mod timers;
 
-pub use mesarch_allocator::{Registry, Stats as AllocatorStats, Waiter, Why};
+pub use mesarch_allocator::{QueuedClient, Registry, Stats as AllocatorStats, Waiter, Why};
 
 pub use agent_removal::REMOVAL_GUARD_FLOOR;
 pub use allocator_index::IndexError;

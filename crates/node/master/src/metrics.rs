@@ -36,10 +36,6 @@ pub const LINK_OVERFLOWS: &str = "mesarch_master_agent_link_overflows_total";
 pub const ATTACHES: &str = "mesarch_master_agent_attach_total";
 /// Counter: messages between schedulers and executors that were dropped because the receiver read too slowly.
 pub const MESSAGES_DROPPED: &str = "mesarch_master_messages_dropped_total";
-/// Gauge on the leader: frameworks that want offers but have no resources and got no offer for ten allocation
-/// intervals. Frameworks with several roles count once per role. With the policy `priority`, these frameworks
-/// are starving.
-pub const STARVING: &str = "mesarch_allocator_starving";
 /// Counter: unanswered offers that were rescinded for other frameworks.
 pub const OFFERS_EXPIRED: &str = "mesarch_allocator_offers_expired_total";
 /// Gauge: frameworks that come last, because they have answered no offer since one expired.
@@ -157,10 +153,6 @@ pub(crate) fn feature_level(level: u32) {
     metrics::gauge!(FEATURE_LEVEL).set(f64::from(level));
 }
 
-pub(crate) fn starving(clients: u32) {
-    metrics::gauge!(STARVING).set(f64::from(clients));
-}
-
 /// `expired` is the number of offers that have expired since the last call.
 pub(crate) fn unanswered_offers(expired: u64, hoarding_frameworks: usize) {
     metrics::counter!(OFFERS_EXPIRED).increment(expired);
@@ -177,7 +169,6 @@ pub(crate) fn removals_held(agents: u64) {
 }
 
 pub(crate) fn leading(yes: bool) {
-    starving(0);
     unanswered_offers(0, 0);
     removals_held(0);
     metrics::gauge!(LEADING).set(if yes { 1.0 } else { 0.0 });

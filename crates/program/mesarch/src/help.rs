@@ -5,7 +5,7 @@ use clap::Command;
 /// The titles of the groups with their commands, daily work first.
 const GROUPS: [(&str, &[&str]); 8] = [
     ("Run work", &["run", "stack", "service", "job", "logs", "exec", "stop"]),
-    ("Inspect the cluster", &["status", "top", "get", "describe", "events", "doctor"]),
+    ("Inspect the cluster", &["status", "queue", "top", "get", "describe", "events", "doctor"]),
     ("Start a cluster", &["dev", "demo", "master", "agent", "join-token", "config"]),
     ("Maintain machines", &["drain", "deactivate", "reactivate", "maintenance", "gone", "members"]),
     (

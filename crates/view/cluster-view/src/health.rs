@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesarch_allocator::QueuedClient;
 use mesarch_proto::cluster::{Master, master::State};
 use mesarch_types::ConditionsByAgent;
 use serde::{Deserialize, Serialize};
@@ -57,9 +58,8 @@ pub struct ForwarderFault {
 /// The facts that only the leader's allocator has. The lists may be incomplete in a large cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AllocationHealth {
-    /// Ids and roles of the frameworks that want offers, hold nothing, and have got nothing for ten
-    /// allocation intervals.
-    pub starving: BTreeSet<(String, String)>,
+    /// `None` until the leader's first report.
+    pub order: Option<OfferOrder>,
     /// Ids of the frameworks that have let an offer expire, and have answered none since.
     pub hoarding: BTreeSet<String>,
     /// The agents that have a link, but cannot start tasks.
@@ -68,6 +68,37 @@ pub struct AllocationHealth {
     pub removals_held: u64,
     /// The cluster time at which each disconnected framework is removed, in milliseconds, by id.
     pub failover_ends: BTreeMap<String, u64>,
+}
+
+/// The frameworks that wait for offers, by id.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct OfferOrder(BTreeMap<String, Vec<RankedWait>>);
+
+/// A [`QueuedClient`] with its rank. The lowest rank is served first.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct RankedWait {
+    pub(crate) role: String,
+    pub(crate) rank: usize,
+    pub(crate) since_ms: u64,
+    pub(crate) is_starving: bool,
+}
+
+impl OfferOrder {
+    /// Indexes the allocator's queue.
+    pub fn new(queue: impl IntoIterator<Item = QueuedClient>) -> Self {
+        let mut waits = BTreeMap::<_, Vec<_>>::new();
+        for (rank, QueuedClient { framework, role, since, is_starving }) in queue.into_iter().enumerate() {
+            let wait = RankedWait { role: role.to_string(), rank, since_ms: since.0, is_starving };
+            waits.entry(framework.to_string()).or_default().push(wait);
+        }
+        Self(waits)
+    }
+}
+
+impl AllocationHealth {
+    pub(crate) fn waits_of(&self, framework: &str) -> impl Iterator<Item = &RankedWait> {
+        self.order.as_ref().and_then(|order| order.0.get(framework)).into_iter().flatten()
+    }
 }
 
 /// The reasons why agents that have a link cannot start tasks.

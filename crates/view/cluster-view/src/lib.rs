@@ -6,6 +6,7 @@
 //! - [`View::problems`]: everything that needs attention, with cause and remedy
 //! - [`View::summary`], [`View::list`], [`View::get`] and [`View::events`]: the answers of
 //!   `proto/mesarch/cluster.proto`
+//! - [`View::queue_entries`]: the work that waits for resources
 //! - [`explanation`]: the reasons for missing offers, for people
 //!
 //! # Invariants
@@ -25,13 +26,16 @@ mod lookup;
 mod master_zones;
 mod messages;
 mod problems;
+mod queue;
 pub mod reports;
 mod stacks;
 mod summary;
 mod view;
 mod volumes;
 
-pub use health::{AgentHealth, AllocationHealth, BlockedPath, ForwarderFault, Health, Member, MemberVitals};
+pub use health::{
+    AgentHealth, AllocationHealth, BlockedPath, ForwarderFault, Health, Member, MemberVitals, OfferOrder,
+};
 pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{
     agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,

@@ -37,7 +37,7 @@ fn add(sums: &mut BTreeMap<String, f64>, resource: &Resource) {
     }
 }
 
-fn quantities(quantities: &Quantities) -> BTreeMap<String, f64> {
+pub(crate) fn quantities(quantities: &Quantities) -> BTreeMap<String, f64> {
     quantities.iter().map(|(name, amount)| (name.to_string(), amount.to_f64())).collect()
 }
 

@@ -34,6 +34,8 @@ const RECENT_MINUTES: usize = 10;
 const FAILURES_TOLERATED: usize = 5;
 /// Number of failures in a row from which an agent is suspected.
 const FAILURES_IN_A_ROW: usize = 3;
+/// Number of expired holds in one wait from which they need attention.
+const EXPIRED_HOLDS_MIN: u32 = 2;
 
 /// Positions of agents with running or finished tasks, by framework and [`View::template_of`].
 type Successes<'a> = BTreeMap<(usize, Option<(&'a str, Fingerprint)>), BTreeSet<Option<usize>>>;
@@ -128,6 +130,7 @@ impl View {
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
         problems.extend(self.rising_failures());
+        problems.extend(self.frameworks.iter().filter_map(expiring_holds).take(SAME_CODE_MAX));
         problems.extend(self.stack_problems(self.stacks()));
         problems
     }
@@ -402,21 +405,35 @@ impl FrameworkRow {
         let id = self.framework.id.as_str();
         let allocation = &health.allocation;
         let is_idle = self.live_tasks == 0 && self.framework.offers.is_empty() && !self.has_filters;
+        let is_starving = allocation.waits_of(id).any(|wait| wait.is_starving);
 
         match self.state {
             // The slots of a stack say what it lacks.
             _ if self.framework.is_built_in() => None,
             FrameworkState::Disconnected => Some(Code::FrameworkDisconnected),
             FrameworkState::Active if allocation.hoarding.contains(id) => Some(Code::FrameworkHoarding),
-            FrameworkState::Active if is_idle && is_starving(health, id) => Some(Code::FrameworkStarving),
+            FrameworkState::Active if is_idle && is_starving => Some(Code::FrameworkStarving),
             _ => None,
         }
     }
 }
 
-fn is_starving(health: &Health, framework: &str) -> bool {
-    let first = health.allocation.starving.range((framework.to_owned(), String::new())..).next();
-    first.is_some_and(|(id, _)| id == framework)
+fn expiring_holds(row: &FrameworkRow) -> Option<Problem> {
+    let framework = &row.framework;
+    let waits = framework.waits.iter().filter(|(role, _)| framework.wants(role));
+    let expired = waits.map(|(_, wait)| wait.expired_holds).max()?;
+    if expired < EXPIRED_HOLDS_MIN || !row.is_present() {
+        return None;
+    }
+
+    let kind = if framework.is_built_in() { "stack" } else { "framework" };
+    let found = problem(
+        Code::HoldsExpiring,
+        format!("The hold for the {kind} {} has expired {expired} times", row.name),
+        "Long tasks are in its way, and each hold leaves resources idle",
+        "`mesarch queue` shows what it needs. Ask for less, add an agent, or make the long tasks preemptible",
+    );
+    Some(about(found, Kind::Framework, [&framework.id], None))
 }
 
 fn has_run(row: &TaskRow) -> bool {

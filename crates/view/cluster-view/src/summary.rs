@@ -131,6 +131,11 @@ impl View {
         for row in self.frameworks.iter().filter(|row| self.is_current(row)) {
             *frameworks.entry(row.state.to_string()).or_default() += 1;
         }
+        let waiting = self.queue_entries(health);
+        let mut queue = BTreeMap::new();
+        for entry in &waiting {
+            *queue.entry(entry.r#type().to_string()).or_default() += 1;
+        }
         let capacity = |kind: Kind| Capacity {
             name: kind.name().to_owned(),
             used: totals.usage.used.rounded(kind),
@@ -154,6 +159,8 @@ impl View {
             failures: totals.reasons.clone(),
             resources: totals.capacity.kinds().map(capacity).collect(),
             problems: self.problems(health),
+            queue,
+            queue_since: waiting.iter().map(|entry| entry.since).reduce(f64::min),
             agents_without_limits: totals.agents_without_limits,
             services_without_spare_room: self.services_without_spare_room().to_vec(),
         }

@@ -329,10 +329,10 @@ document.addEventListener("click", event => {
 });
 
 const SHORTCUTS = {
-  "/": "Find by name or ID", "g a": "Go to the agents; also g and then o, k, f, t, r, m, s or l", "j k": "Next and previous row",
+  "/": "Find by name or ID", "g a": "Go to the agents; also g and then o, k, f, t, q, r, m, s or l", "j k": "Next and previous row",
   "Enter": "Open the row", "t": "Show times as relative, local or UTC", "p": "Pause and resume updates", "?": "This list",
 };
-const PAGES = { o: "", a: "ui/agents", k: "ui/stacks", f: "ui/frameworks", t: "ui/tasks", r: "ui/roles", m: "ui/maintenance", s: "ui/masters", l: "ui/audit" };
+const PAGES = { o: "", a: "ui/agents", k: "ui/stacks", f: "ui/frameworks", t: "ui/tasks", q: "ui/queue", r: "ui/roles", m: "ui/maintenance", s: "ui/masters", l: "ui/audit" };
 function showShortcuts() {
   const content = document.createElement("div"), rows = Object.entries(SHORTCUTS).map(([keys, text]) => `<dt>${keys}</dt><dd>${text}</dd>`);
   content.innerHTML = `<h2 id="question">Keyboard shortcuts</h2><dl class="keys">${rows.join("")}</dl>

@@ -62,6 +62,7 @@ pub enum Section {
     Stacks,
     Frameworks,
     Tasks,
+    Queue,
     Roles,
     Maintenance,
     Masters,
@@ -80,12 +81,13 @@ pub struct TaskAddress {
 
 impl Section {
     /// All sections, in the order of the navigation.
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::Overview,
         Self::Agents,
         Self::Stacks,
         Self::Frameworks,
         Self::Tasks,
+        Self::Queue,
         Self::Roles,
         Self::Maintenance,
         Self::Masters,
@@ -111,6 +113,7 @@ impl Section {
             Self::Stacks => ("/ui/stacks", "Stacks"),
             Self::Frameworks => ("/ui/frameworks", "Frameworks"),
             Self::Tasks => ("/ui/tasks", "Tasks"),
+            Self::Queue => ("/ui/queue", "Queue"),
             Self::Roles => ("/ui/roles", "Roles"),
             Self::Maintenance => ("/ui/maintenance", "Maintenance"),
             Self::Masters => ("/ui/masters", "Masters"),

@@ -215,12 +215,12 @@ fn starving_low_priority_frameworks_are_counted() {
     world.add_agent("n1", "cpus:1;mem:64");
     world.expect(&[("p", "prod", "n1", "cpus:1;mem:64")]);
     world.advance(20_000);
-    assert_eq!(world.allocator.starving(world.now), 1);
+    assert_eq!(world.allocator.queue(world.now).len(), 1);
     world.suppress("p");
     world.decline("p", "n1", 0);
     world.plan();
     world.expect(&[("t", "test", "n1", "cpus:1;mem:64")]);
-    assert_eq!(world.allocator.starving(world.now), 0);
+    assert_eq!(world.allocator.queue(world.now), []);
 }
 
 /// No plan has anything to give, so only the time passes.
@@ -231,8 +231,23 @@ fn frameworks_starve_while_a_whitelist_excludes_all_agents() {
     world.add_agent("n1", "cpus:1;mem:64");
     world.advance(60_000);
     world.add_framework("f", &["r"]);
-    assert_eq!(world.allocator.starving(world.now), 0);
-    assert_eq!(world.allocator.starving(Millis(world.now.0 + 11_000)), 1);
+    assert_eq!(world.allocator.queue(world.now), []);
+    assert!(world.allocator.queue(Millis(world.now.0 + 11_000))[0].is_starving);
+}
+
+#[test]
+fn the_queue_has_a_framework_with_a_size_until_it_declines() {
+    for role in ["eng", "eng/preemptible"] {
+        let mut world = World::default();
+        let mut view = framework("f", &[role]);
+        view.min_allocatable.insert(role.into(), vec!["cpus:1".parse().unwrap()]);
+        world.set_framework(view);
+        assert_eq!(world.allocator.queue(world.now).len(), 1);
+
+        world.add_agent("n1", "cpus:1;mem:64");
+        world.decline("f", "n1", 5000);
+        assert_eq!(world.allocator.queue(world.now), []);
+    }
 }
 
 #[test]

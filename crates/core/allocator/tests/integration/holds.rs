@@ -271,7 +271,7 @@ fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
     }
     cluster.overtake_and_pass(10);
     assert_eq!(["first", "second", "other"].map(|id| cluster.places(id)), ["young", "", "old"]);
-    assert_eq!(cluster.world.allocator.waiters()[2].behind, Some("first".into()));
+    assert_eq!(cluster.world.allocator.queue(cluster.world.now)[2].framework.as_str(), "second");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use mesarch_cluster_view::{
     AgentState, FrameworkState, Health, StackState, View,
     amounts::{Amounts, Kind},
 };
-use mesarch_proto::cluster::problem::Code;
+use mesarch_proto::cluster::{QueueEntry, problem::Code, queue_entry::Cause};
 use mesarch_state::State;
 use mesarch_types::{Quantities, TaskState, acl::Permissions};
 use metrics::gauge;
@@ -78,7 +78,7 @@ fn render(view: &View, health: &Health) -> String {
         record_stacks(view);
         record_tasks(view);
         record_quotas(&view.state);
-        record_starving(view, health);
+        record_queue(&view.queue_entries(health), health.now_ms as f64 / 1000.0);
         record_problems(view, health);
         record_backup(&view.state);
     })
@@ -197,20 +197,71 @@ fn record_quotas(state: &State) {
     }
 }
 
-fn record_starving(view: &View, health: &Health) {
-    let starves =
-        |id: &str| view.framework(id).is_some_and(|row| row.problem(health) == Some(Code::FrameworkStarving));
-    let mut by_role = BTreeMap::<&String, u32>::new();
-    for (_, role) in health.allocation.starving.iter().filter(|(id, _)| starves(id)) {
-        *by_role.entry(role).or_default() += 1;
+/// `now` is in seconds since 1970.
+fn record_queue(entries: &[QueueEntry], now: f64) {
+    for cause in Cause::VARIANTS {
+        let found = entries.iter().filter(|entry| entry.cause() == *cause).count();
+        gauge!("mesarch_cluster_queue_entries", "cause" => cause.to_string()).set(found as f64);
     }
-    for (role, count) in by_role.into_iter().take(ROLES_MAX) {
-        gauge!("mesarch_role_starving_frameworks", "role" => label(role.as_str())).set(count);
+
+    // The roles with the longest waits get the series, so that many new roles cannot hide an alert.
+    let mut oldest_first: Vec<&QueueEntry> = entries.iter().collect();
+    oldest_first.sort_by(|one, other| one.since.total_cmp(&other.since));
+    let mut by_role = BTreeMap::<String, Vec<&QueueEntry>>::new();
+    for entry in oldest_first {
+        let role = label(&entry.role);
+        if by_role.len() < ROLES_MAX || by_role.contains_key(&role) {
+            by_role.entry(role).or_default().push(entry);
+        }
+    }
+
+    for (role, entries) in by_role {
+        let longest = (now - entries[0].since).max(0.0);
+        gauge!("mesarch_role_queue_wait_seconds", "role" => role.clone()).set(longest);
+        gauge!("mesarch_role_queue_entries", "role" => role.clone()).set(entries.len() as f64);
+        for (name, factor) in RESOURCES {
+            let amount: f64 = entries
+                .iter()
+                .filter_map(|entry| Some(entry.resources.get(name)? * f64::from(entry.tasks.unwrap_or(1))))
+                .sum();
+            if amount > 0.0 {
+                gauge!("mesarch_role_queue_demand", "role" => role.clone(), "resource" => name)
+                    .set(amount * factor);
+            }
+        }
     }
 }
 
 fn record_backup(state: &State) {
     if let Some(record) = state.audit().rfind(|record| record.action == BACKUP_ACTION) {
         gauge!("mesarch_cluster_backup_timestamp_seconds").set(record.at.0 as f64 / 1000.0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_metrics_of_the_queue_keep_the_roles_with_the_longest_waits() {
+        let entry = |role: &str, since: f64| QueueEntry {
+            role: role.to_owned(),
+            since,
+            tasks: Some(3),
+            resources: [("cpus".to_owned(), 2.0)].into(),
+            ..QueueEntry::default()
+        };
+        let mut entries: Vec<_> = (0..ROLES_MAX).map(|number| entry(&format!("a{number}"), 90.0)).collect();
+        entries.extend([entry("z", 95.0), entry("z", 40.0)]);
+
+        let text = mesarch_telemetry::metrics::render_separately(|| record_queue(&entries, 100.0));
+        assert_eq!(text.matches("queue_wait_seconds{").count(), ROLES_MAX);
+        for line in [
+            r#"queue_wait_seconds{role="z"} 60"#,
+            r#"queue_demand{role="z",resource="cpus"} 12"#,
+            r#"queue_entries{cause="hold"} 0"#,
+        ] {
+            assert!(text.contains(line), "{line} is not in {text}");
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesUnordered};
-use mesarch_cluster_view::{AgentHealth, AllocationHealth};
+use mesarch_cluster_view::{AgentHealth, AllocationHealth, OfferOrder};
 use mesarch_consensus::ProposalError;
 use mesarch_leader_core::{Input, Leader, Output, PlanInFlight, ProposalFailure, ProposalId};
 use mesarch_state::{Change, Command, State, model::Attachment};
@@ -279,18 +279,16 @@ impl Term {
         }
         self.last_metrics = Instant::now();
 
-        let starving = self.core.starving_clients(self.clock.now());
-        metrics::starving(starving.len() as u32);
         let expired = self.core.counters().offers_expired;
         metrics::unanswered_offers(expired - self.offers_expired, self.core.hoarding_frameworks());
         self.offers_expired = expired;
         self.publish_held_removals();
 
-        let starving = starving.iter().map(|(framework, role)| (framework.to_string(), role.to_string()));
+        let queue = self.core.queue(self.clock.now());
         let conditions = self.reported_conditions();
         let have_changed = conditions != self.leader.allocation.load().agents.conditions;
         self.leader.allocation.store(Arc::new(AllocationHealth {
-            starving: starving.take(REPORTED_MAX).collect(),
+            order: Some(OfferOrder::new(queue.into_iter().take(REPORTED_MAX))),
             hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
             agents: AgentHealth { conditions, ..AgentHealth::default() },
             removals_held: self.removals_held,

@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 use mesarch_cluster_view::{Health, QueryError, View};
 use mesarch_http_server::Caller;
 use mesarch_proto::cluster::{
-    Events, EventsRequest, Freshness, ListRequest, NameRequest, Names, Objects, RevisionRequest,
-    RevisionText, RunQuery, RunReport, Source, Summary, SummaryRequest,
+    Events, EventsRequest, Freshness, ListRequest, NameRequest, Names, Objects, Queue, QueueRequest,
+    RevisionRequest, RevisionText, RunQuery, RunReport, Source, Summary, SummaryRequest,
 };
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -55,6 +55,13 @@ impl Reader<'_> {
     pub(crate) async fn summary(&self, request: SummaryRequest) -> Result<Summary, ApiError> {
         let (summary, source) = self.read(request.freshness, |view, health| Ok(view.summary(health))).await?;
         Ok(Summary { source, ..summary })
+    }
+
+    pub(crate) async fn queue(&self, request: QueueRequest) -> Result<Queue, ApiError> {
+        check_length("role", &request.role)?;
+        let (queue, source) =
+            self.read(request.freshness, move |view, health| Ok(view.queue(&request, health))).await?;
+        Ok(Queue { source, ..queue })
     }
 
     pub(crate) async fn list(&self, request: ListRequest) -> Result<Objects, ApiError> {

@@ -20,6 +20,7 @@ pub(crate) mod maintenance;
 pub mod members;
 pub(crate) mod policy;
 pub(crate) mod priority;
+pub(crate) mod queue;
 pub(crate) mod quota;
 pub(crate) mod registry;
 pub(crate) mod reserve;

@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::admin_request::{Output, Target};
 use crate::commands::get::masters;
 use crate::exit_status::without_status_hint;
-use crate::format::{amount, count, printable};
+use crate::format::{amount, count, duration, printable};
 use crate::model::{acl_note, limits_warning, staleness};
 use crate::process::{command_runtime, print};
 use crate::table::{Screen, Style, render, render_with_expendable};
@@ -104,6 +104,12 @@ fn show_counts(screen: Screen, counts: &Counts) -> String {
     if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
 }
 
+fn queue_line(summary: &Summary) -> Option<String> {
+    let longest = duration(summary.source.as_ref()?.time - summary.queue_since?);
+    let parts: Vec<_> = summary.queue.iter().map(|(noun, number)| count(*number as usize, noun)).collect();
+    Some(format!("Queued      {}, for up to {longest}; `mesarch queue` says why\n", parts.join(", ")))
+}
+
 fn zone_line(zone: &MasterZone) -> String {
     let verdict = match zone.may_fail {
         Some(true) => "; the cluster survives its loss".to_owned(),
@@ -159,6 +165,7 @@ impl Status {
         ];
         let lines = lines.map(|(title, counts)| format!("{title:<12}{}\n", show_counts(screen, counts)));
         let mut text = lines.concat();
+        text.extend(queue_line(summary));
 
         if !summary.resources.is_empty() {
             let titles = ["USED", "OFFERED", "TOTAL", "LARGEST FREE"].map(|title| (title, Style::Number));

@@ -83,6 +83,8 @@ impl Components<'_> {
         };
         let summary = self.of_kind(Kind::Message(self.message("Summary")));
         get(self, "summary", "", "The masters, the numbers of objects, the load and the problems.", summary);
+        let queue = self.of_kind(Kind::Message(self.message("Queue")));
+        get(self, "queue", "QueueRequest.role", "The work that waits for resources.", queue);
         let events = self.of_kind(Kind::Message(self.message("Events")));
         let fields = "EventsRequest.since EventsRequest.search EventsRequest.kind EventsRequest.id EventsRequest.launch";
         get(self, "events", fields, "Events, oldest first.", events);

@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::cluster::{
     DrainAgentRequest, ErrorCode, Events, EventsRequest, Freshness, KillTasksRequest, ListRequest,
-    NameRequest, Names, Objects, RemoveFrameworkRequest, RevisionRequest, RevisionText, RunQuery, RunReport,
-    Source, StackPlan, Summary, SummaryRequest, VolumeCopies, cluster_client::ClusterClient,
+    NameRequest, Names, Objects, Queue, QueueRequest, RemoveFrameworkRequest, RevisionRequest, RevisionText,
+    RunQuery, RunReport, Source, StackPlan, Summary, SummaryRequest, VolumeCopies,
+    cluster_client::ClusterClient,
 };
 use mesarch_proto::stack::{
     ChangeReply, ChangeRequest, ListVolumesRequest, PlanRequest, RemoveVolumeReply, RemoveVolumeRequest,
@@ -122,6 +123,16 @@ impl Operator {
             request.freshness,
             |text: &RevisionText| &text.source,
             async |mut client| client.get_revision(request.clone()).await,
+        )
+        .await
+    }
+
+    /// Returns the jobs, services and frameworks that wait for resources.
+    pub async fn queue(&self, request: &QueueRequest) -> Result<Queue, OperatorError> {
+        self.read(
+            request.freshness,
+            |queue: &Queue| &queue.source,
+            async |mut client| client.get_queue(request.clone()).await,
         )
         .await
     }

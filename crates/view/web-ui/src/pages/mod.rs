@@ -11,6 +11,7 @@ mod frameworks;
 mod maintenance;
 mod masters;
 mod overview;
+mod queue;
 mod revision;
 mod roles;
 mod search;
@@ -165,6 +166,7 @@ impl PageContext {
             Section::Stacks => self.stacks_page(),
             Section::Frameworks => self.frameworks_page(),
             Section::Tasks => self.tasks_page(),
+            Section::Queue => self.queue_page(),
             Section::Roles => self.roles_page(),
             Section::Maintenance => self.maintenance_page()?,
             Section::Masters => self.masters_page(),

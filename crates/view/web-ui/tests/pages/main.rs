@@ -2,6 +2,7 @@
 
 mod cluster;
 mod model;
+mod queue;
 mod stack_pages;
 mod stacks;
 

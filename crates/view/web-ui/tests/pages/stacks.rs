@@ -137,7 +137,7 @@ impl Shop {
         assert_eq!(outcome, Outcome::Done);
     }
 
-    fn act<const N: usize>(&mut self, actions: [ServiceAction; N]) {
+    pub(crate) fn act<const N: usize>(&mut self, actions: [ServiceAction; N]) {
         self.step(StepStack {
             actions: actions.map(|action| ("web".to_owned(), action)).into(),
             ..Default::default()
@@ -464,7 +464,7 @@ fn a_stack_has_an_exact_name_and_its_framework_a_short_id_and_no_problems() {
     let mut health = healthy();
     assert_eq!(view.complete(&named(Kind::Stack, "sh")).unwrap().names, ["shop"]);
     assert_eq!(["sh", "shop"].map(|name| view.resolve(&named(Kind::Stack, name)).unwrap().total), [0, 1]);
-    health.allocation.starving.insert((FRAMEWORK.into(), "*".into()));
+    health.allocation.order = Some(crate::queue::order(&shop.cluster, &["shop"]));
     assert_eq!(codes(&view, &health), []);
 
     let spec = FrameworkSpec { principal: None, ..(*view.frameworks[0].framework.spec).clone() };

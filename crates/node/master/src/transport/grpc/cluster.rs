@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use mesarch_proto::cluster::{
     DrainAgentReply, DrainAgentRequest, Events, EventsRequest, KillTasksReply, KillTasksRequest, ListRequest,
-    NameRequest, Names, Objects, RemoveFrameworkReply, RemoveFrameworkRequest, RevisionRequest, RevisionText,
-    RunQuery, RunReport, Summary, SummaryRequest, cluster_server::Cluster,
+    NameRequest, Names, Objects, Queue, QueueRequest, RemoveFrameworkReply, RemoveFrameworkRequest,
+    RevisionRequest, RevisionText, RunQuery, RunReport, Summary, SummaryRequest, cluster_server::Cluster,
 };
 use mesarch_state::command::DrainAgent;
 use mesarch_types::{Millis, valid_text_id};
@@ -51,6 +51,11 @@ impl Cluster for Service {
     async fn complete(&self, request: Request<NameRequest>) -> Result<Response<Names>, Status> {
         let caller = &context(&request)?.caller;
         respond(Reader { server: &self.server, caller }.complete(request.into_inner()).await)
+    }
+
+    async fn get_queue(&self, request: Request<QueueRequest>) -> Result<Response<Queue>, Status> {
+        let caller = &context(&request)?.caller;
+        respond(Reader { server: &self.server, caller }.queue(request.into_inner()).await)
     }
 
     async fn list_events(&self, request: Request<EventsRequest>) -> Result<Response<Events>, Status> {

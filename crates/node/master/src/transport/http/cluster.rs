@@ -8,8 +8,8 @@ use mesarch_http_server::RequestContext;
 use mesarch_http_server::node_api::{endpoints as node, request_parsing::method_not_allowed};
 use mesarch_mesos_api::Query;
 use mesarch_proto::cluster::{
-    EventsRequest, Freshness, KillTasksRequest, Kind, ListRequest, NameRequest, Objects, RevisionRequest,
-    SummaryRequest, TaskLaunch,
+    EventsRequest, Freshness, KillTasksRequest, Kind, ListRequest, NameRequest, Objects, QueueRequest,
+    RevisionRequest, SummaryRequest, TaskLaunch,
 };
 use serde_json::{Value, json};
 
@@ -83,6 +83,7 @@ impl Parameters {
 fn parameters_of(path: ClusterPath, has_name: bool) -> &'static str {
     match path {
         ClusterPath::Summary => "min_index wait_ms",
+        ClusterPath::Queue => "role min_index wait_ms",
         ClusterPath::Objects(_) if has_name => "name framework min_index wait_ms",
         ClusterPath::Objects(_) => {
             "name search state all framework agent descending limit page min_index wait_ms"
@@ -135,6 +136,9 @@ async fn execute(
 
     Ok(match path {
         ClusterPath::Summary => json!(reader.summary(SummaryRequest { freshness }).await?),
+        ClusterPath::Queue => {
+            json!(reader.queue(QueueRequest { freshness, role: parameters.text("role") }).await?)
+        }
         ClusterPath::Objects(kind) if parameters.0.get("name").is_some() => {
             items(kind, reader.get(name_request(kind.into())).await?)
         }

@@ -81,6 +81,7 @@ pub(super) const READ_WRITE_REALM: &str = "mesos-master-readwrite";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClusterPath {
     Summary,
+    Queue,
     Objects(Kind),
     Resolve,
     Events,
@@ -189,6 +190,7 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
         "members with role and health; consistency=stale",
     ),
     ("/master/v1/summary", Endpoint::Cluster(ClusterPath::Summary), "masters, counts, load and problems"),
+    ("/master/v1/queue", Endpoint::Cluster(ClusterPath::Queue), "work that waits for resources; role"),
     (
         "/master/v1/masters",
         Endpoint::Cluster(ClusterPath::Objects(Kind::Master)),

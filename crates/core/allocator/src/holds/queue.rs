@@ -1,0 +1,62 @@
+//! Lists the clients that wait for offers, for display. No decision depends on this list.
+
+use mesarch_types::{FrameworkId, Millis, Quantities, Role};
+
+use crate::{allocator::Allocator, index::ClientIx};
+
+/// Number of ticks without an offer after which a client that holds nothing is starving.
+const STARVING_TICKS: u64 = 10;
+
+/// A framework that waits for an offer in one role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct QueuedClient {
+    /// Id of the framework.
+    pub framework: FrameworkId,
+    /// The role in which it waits.
+    pub role: Role,
+    /// The start of the wait, in cluster time.
+    pub since: Millis,
+    /// True if it holds nothing in this role, and has got no offer for ten ticks.
+    pub is_starving: bool,
+}
+
+/// Returns the size for which a framework with these minimum offers waits.
+pub fn smallest_offer(alternatives: &[Quantities]) -> Option<&Quantities> {
+    alternatives.iter().reduce(|least, size| if least.contains(size) { size } else { least })
+}
+
+impl Allocator {
+    /// Lists the clients that seem to have work: first those with holds, then the others in the order of
+    /// offers. `now` is cluster time.
+    pub fn queue(&mut self, now: Millis) -> Vec<QueuedClient> {
+        self.refresh_order();
+        let round = self.config.round(now);
+        let mut others: Vec<ClientIx> = self.clients.wanting.ones().map(ClientIx).collect();
+        others.retain(|client| !self.holds.owners.has(client.0) && self.seems_to_wait(*client, round));
+        others.sort_by(|left, right| self.compare_clients(*left, *right));
+
+        let mut queue = Vec::new();
+        for client in self.owners_in_order().into_iter().chain(others) {
+            let (framework, role) = self.names_of(client);
+            let since = match self.holds.waiting.get(&client) {
+                Some(waiting) => waiting.wait.since,
+                None => self.config.tick(self.clients.get(client).unserved_since.min(round)),
+            };
+            queue.push(QueuedClient { framework, role, since, is_starving: self.is_starving(client, round) });
+        }
+        queue
+    }
+
+    /// Many frameworks never suppress their offers, so wanting offers alone is no sign of work.
+    fn seems_to_wait(&self, client: ClientIx, round: u64) -> bool {
+        let Some(view) = self.clients.view_of(client) else { return false };
+        let minimum = view.min_allocatable.get(&self.clients.get(client).role);
+        let has_size = minimum.and_then(|sizes| smallest_offer(sizes)).is_some_and(|size| !size.is_empty());
+        view.is_built_in || (has_size && !self.clients.idle.has(client.0)) || self.is_starving(client, round)
+    }
+
+    fn is_starving(&self, client: ClientIx, round: u64) -> bool {
+        let entry = self.clients.get(client);
+        entry.holds_on == 0 && round.saturating_sub(entry.unserved_since) >= STARVING_TICKS
+    }
+}

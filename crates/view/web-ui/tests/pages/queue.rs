@@ -1,0 +1,131 @@
+//! Tests of the list of the work that waits.
+
+use std::sync::Arc;
+
+use mesarch_allocator::QueuedClient;
+use mesarch_cluster_view::OfferOrder;
+use mesarch_proto::cluster::{QueueEntry, problem::Code};
+use mesarch_state::{
+    Command,
+    command::{RecordWaits, ServiceAction, SetQuota},
+    model::stack::{ServiceSpec, SlotId, WaitReason},
+};
+use mesarch_types::{
+    Millis, Quota, Wait,
+    acl::{Acls, Permissions},
+    team::{Rights, Team},
+};
+
+use crate::{
+    cluster::{Browser, Cluster, NOW},
+    model::{codes, healthy, view_at},
+    stacks::{Shop, job},
+};
+
+/// The report of a leader at which the frameworks with these names starve.
+pub(crate) fn order(cluster: &Cluster, names: &[&str]) -> OfferOrder {
+    OfferOrder::new(names.iter().map(|name| {
+        let framework =
+            cluster.state.frameworks().find(|framework| *framework.spec.name == **name).expect("known");
+        let role = framework.spec.roles.first().expect("it has a role").clone();
+        QueuedClient { framework: framework.id.clone(), role, since: Millis::ZERO, is_starving: true }
+    }))
+}
+
+fn browser(cluster: &Cluster, permissions: Option<Permissions>, names: &[&str]) -> Browser {
+    let mut browser = cluster.browser(permissions);
+    Arc::make_mut(&mut browser.context.masters).allocation.order = Some(order(cluster, names));
+    browser
+}
+
+fn entries(browser: &Browser) -> Vec<QueueEntry> {
+    browser.context.view.queue_entries(&browser.context.masters)
+}
+
+fn lines(browser: &Browser) -> Vec<String> {
+    let line = |entry: &QueueEntry| {
+        format!("{} {} {}: {}", entry.position.unwrap_or(0), entry.name, entry.cause(), entry.behind)
+    };
+    entries(browser).iter().map(line).collect()
+}
+
+/// A cluster that the role `secret` fills, with further frameworks as pairs of name and role.
+fn full_cluster(frameworks: &[(&str, &str)]) -> Cluster {
+    let mut cluster = Cluster::new();
+    let agent = cluster.agent("node1", "z", "cpus:1;mem:1024");
+    let running = cluster.framework("secret-etl", "u", "secret");
+    cluster.launch(&running, &agent, &["task".into()], None);
+    for (name, role) in frameworks {
+        cluster.framework(name, "u", role);
+    }
+    cluster
+}
+
+#[test]
+fn an_entry_is_behind_the_work_with_which_it_competes() {
+    let mut cluster = full_cluster(&[("a", "web"), ("b", "secret"), ("c", "ops"), ("d", "ops/preemptible")]);
+    let quota = Quota::new("secret".into(), Default::default(), "cpus:1".parse().unwrap()).unwrap();
+    cluster
+        .operate("ann", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
+
+    let expected = [
+        "1 a room: tasks of secret-etl",
+        "2 b quota: tasks of secret-etl",
+        "3 c room: a",
+        "4 d room: tasks of secret-etl",
+    ];
+    assert_eq!(lines(&browser(&cluster, None, &["a", "b", "c", "d"])), expected);
+}
+
+#[test]
+fn a_team_learns_its_positions_but_no_hidden_names() {
+    let cluster = full_cluster(&[("a", "web"), ("secret-job", "secret"), ("c", "web")]);
+    let team = Team {
+        name: "web".into(),
+        unix_user: "u".into(),
+        may_publish: false,
+        may_use_agent_network: false,
+        may_borrow: false,
+    };
+    let acls = Acls { permissive: false, lists: Default::default() };
+    let permissions = acls.permissions_with(Some("ann"), Rights { teams: vec![team], read_access: None });
+    let browser = browser(&cluster, Some(permissions), &["a", "secret-job", "c"]);
+
+    assert_eq!(lines(&browser), ["1 a room: tasks of other teams", "3 c room: another team"]);
+    assert!(entries(&browser).iter().all(|entry| entry.behind_framework_id.is_empty()));
+    let html = browser.open("/ui/queue").html;
+    assert!(html.contains("another team") && !html.contains("secret"), "{html}");
+}
+
+#[test]
+fn a_job_that_can_never_start_is_listed_without_a_position() {
+    for (reason, expected) in [
+        (WaitReason::Offer, "1 shop/web room: "),
+        (WaitReason::Constraints, "0 shop/web blocked: "),
+        // The stack has declared no demand.
+        (WaitReason::Resources, "0 shop/web blocked: "),
+    ] {
+        let mut shop = Shop::new(ServiceSpec { replicas: Some(20), ..job(None) }, false);
+        shop.act([
+            ServiceAction::StartRun(None),
+            ServiceAction::SetWait(SlotId::of_task(1, 0), Some(reason)),
+        ]);
+        let browser = browser(&shop.cluster, None, &["shop"]);
+        assert_eq!(lines(&browser), [expected]);
+        assert_eq!(entries(&browser)[0].tasks, Some(20));
+    }
+}
+
+#[test]
+fn a_recorded_wait_needs_no_report_and_its_second_expired_hold_is_a_problem() {
+    let mut cluster = full_cluster(&[]);
+    let large = cluster.framework("large", "u", "web");
+    for (expired_holds, problems) in [(1, vec![]), (2, vec![Code::HoldsExpiring])] {
+        let waits = vec![(large.clone(), "web".into(), Some(Wait { expired_holds, ..Wait::default() }))];
+        cluster.apply(Command::RecordWaits(RecordWaits { waits }));
+
+        let view = view_at(&cluster, NOW, &Default::default());
+        assert_eq!(view.queue_entries(&healthy())[0].expired_holds, expired_holds);
+        assert_eq!(codes(&view, &healthy()), problems);
+    }
+}
