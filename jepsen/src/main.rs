@@ -42,7 +42,7 @@ use clap::{CommandFactory, Parser, builder::PossibleValue, error::ErrorKind};
 use cluster::{network, zones};
 use nemeses::{Nemesis, sickness};
 use report::Verdict;
-use workloads::{service, stacks, tasks::TaskVariant};
+use workloads::{preemption, service, stacks, tasks::TaskVariant};
 
 /// Exit status for invalid arguments.
 const STATUS_USAGE: u8 = 64;
@@ -124,6 +124,8 @@ enum Workload {
     Stacks,
     /// Clients use a service through the published port of every agent.
     Service,
+    /// A regular service takes resources back from a preemptible job.
+    Preemption,
 }
 
 impl Workload {
@@ -149,6 +151,7 @@ impl clap::ValueEnum for Workload {
             Self::Membership,
             Self::Stacks,
             Self::Service,
+            Self::Preemption,
         ]
     }
 
@@ -178,6 +181,9 @@ impl clap::ValueEnum for Workload {
             }
             Self::Stacks => ("stacks", "A user deploys and scales a stack with services and jobs"),
             Self::Service => ("service", "Clients use a service through the published port of every agent"),
+            Self::Preemption => {
+                ("preemption", "A regular service takes resources back from a preemptible job")
+            }
             Self::Membership => {
                 ("membership", "Masters join and leave while the list of members is read from every master")
             }
@@ -297,6 +303,8 @@ fn validate(arguments: Arguments) -> Result<Arguments, clap::Error> {
     } else if arguments.workload == Workload::Stacks && !stacks::allows(nemesis) {
         "--workload: stacks allows only signals, transfers, partitions, distance and power losses of masters\n"
             .to_owned()
+    } else if arguments.workload == Workload::Preemption && !preemption::allows(nemesis) {
+        "--workload: preemption allows only kills of the leader, of all masters and of agents\n".to_owned()
     } else if is_service && !service::allows(nemesis) {
         "--workload: service allows only faults of workers, losses of a zone, the leader or the quorum, and distance\n".to_owned()
     } else if !is_service && nemesis.needs_service() {

@@ -45,7 +45,7 @@ use crate::{
     report::{CheckedProperties, Page, Verdict},
     workloads::{
         commit_probe::CommitProbe,
-        membership, registers, service, stacks,
+        membership, preemption, registers, service, stacks,
         tasks::{Framework, FrameworkCommand},
     },
 };
@@ -185,6 +185,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         Workload::Service => {
             load = Some(service::load(&cluster, &admin, engines.is_some(), &recorder).await?)
         }
+        Workload::Preemption => load = Some(preemption::load(&cluster, marks.clone(), &recorder, &begun)),
         Workload::StaleReads => load = Some(registers::stale_reads_load(&cluster, &recorder, &begun)),
         Workload::Membership => {
             load = Some(membership::load(&cluster, &admin, &spare_hosts, &recorder, &begun)?)
@@ -211,7 +212,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         recorder: &recorder,
         rotations: 0,
     };
-    let injected = inject_faults(&plan, context, &frameworks, &begun, &mut faults).await;
+    let injected = inject_faults(&plan, context, &frameworks, &marks, &begun, &mut faults).await;
     commit_probe.end().await;
     let injected = match injected {
         // A failure of the harness must not be reported as a broken guarantee.
@@ -237,7 +238,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     // Check the history, the processes and the disks. The audit stops the masters, so their memory is
     // measured before it.
     let entries = recorder.entries();
-    let (mut anomalies, checked) = run_checkers(&plan, &entries, &marks);
+    let (mut anomalies, checked) = run_checkers(&plan, &entries, recorder.begun_ms(), &marks);
     for outcome in [injected, settled, ensure_all_running(&mut cluster)] {
         if let Err(error) = outcome {
             anomalies.push(recovery_anomaly(&error));
@@ -307,7 +308,12 @@ fn settings(plan: &Plan, hosts: Vec<Host>) -> Settings {
 }
 
 /// Runs the checkers of the workload. Returns the anomalies, and which data the checkers had.
-fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, CheckedProperties) {
+fn run_checkers(
+    plan: &Plan,
+    entries: &[Entry],
+    begun_ms: u64,
+    marks: &Path,
+) -> (Vec<Anomaly>, CheckedProperties) {
     let mut anomalies: Vec<Anomaly> = entries.iter().filter_map(late_recovery).collect();
     anomalies.extend(liveness::check(entries));
     anomalies.extend(diagnosis::check(entries));
@@ -334,6 +340,12 @@ fn run_checkers(plan: &Plan, entries: &[Entry], marks: &Path) -> (Vec<Anomaly>, 
             let (found, counts) = checkers::service::check(entries);
             anomalies.extend(found);
             CheckedProperties::Service(counts)
+        }
+        Workload::Preemption => {
+            let marks = std::fs::read_to_string(marks).unwrap_or_default();
+            let (found, counts) = checkers::preemption::check(entries, begun_ms, &marks);
+            anomalies.extend(found);
+            CheckedProperties::Preemption(counts)
         }
         Workload::StaleReads => {
             anomalies.extend(checkers::stale_reads::check(entries));
@@ -375,6 +387,7 @@ async fn inject_faults(
     plan: &Plan,
     mut context: FaultContext<'_>,
     frameworks: &[Framework],
+    marks: &Path,
     begun: &Notify,
     faults: &mut usize,
 ) -> Result<(), RunError> {
@@ -399,6 +412,9 @@ async fn inject_faults(
         }
         if plan.workload == Workload::Stacks {
             stacks::aim_at_schedule(begun).await;
+        }
+        if plan.workload == Workload::Preemption {
+            preemption::aim(*faults, marks, begun).await;
         }
         if plan.nemesis == Nemesis::AgentPowerLoss && *faults > 0 {
             sleep(BETWEEN_POWER_LOSSES).await;

@@ -30,6 +30,7 @@ runs! {
     #[test] fn reconcile_pause_leader() { "reconcile", "pause-leader", 4, 8 }
     #[test] fn membership_kill_leader() { "membership", "kill-leader", 9, 8 }
     #[test] fn stacks_kill_leader() { "stacks", "kill-leader --min-faults 3", 90, 4 }
+    #[test] fn preemption_kill_agent_and_leader() { "preemption", "kill-agent-and-leader --min-faults 3", 120, 4 }
     #[test] fn register_isolate_leader() { "register", "isolate-leader", 12, 8 }
     #[test] fn register_one_way_firewalls() { "register", "one-way-firewalls", 74, 4 }
     #[test] fn register_power_loss_all() { "register", "power-loss-all", 19, 8 }
@@ -100,6 +101,9 @@ mod long {
         #[test] fn stacks_kill_agent_and_leader() { "stacks", "kill-agent-and-leader", 92, 30 }
         #[test] fn stacks_cuts() { "stacks", "cuts", 93, 30 }
         #[test] fn stacks_most_distant() { "stacks", "distant --target all --delay 300 --then nothing --lasts 40", 94, 4 }
+        #[test] fn preemption_kill_leader() { "preemption", "kill-leader --min-faults 8", 121, 4 }
+        #[test] fn preemption_kill_agent() { "preemption", "kill-agent --min-faults 8", 122, 4 }
+        #[test] fn preemption_kill_all() { "preemption", "kill-all --min-faults 4", 123, 4 }
         #[test] fn service_agent_power_loss() { "service", "agent-power-loss --min-faults 2", 100, 4 }
         #[test] fn service_cut_agent() { "service", "cut-agent", 101, 4 }
         #[test] fn service_pause_forwarder() { "service", "pause-forwarder", 102, 4 }

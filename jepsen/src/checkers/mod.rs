@@ -13,6 +13,7 @@
 //! | [`membership`] | each list of members follows from the changes before it |
 //! | [`stacks`] | a stack starts and stops the same programs as without faults |
 //! | [`service`] | the clients of a service see only the permitted effect of a fault |
+//! | [`preemption`] | started tasks fit on their agent, only borrowers are preempted, and they run again |
 //! | [`liveness`] | in every run: the cluster commits during faults, with few elections |
 //! | [`diagnosis`] | in every run: `mesarch status` names the sick part |
 //! | [`disk_audit`] | in every run: all masters hold the same log and state |
@@ -26,6 +27,7 @@ mod linearizability;
 pub(crate) mod liveness;
 pub(crate) mod lost_entries;
 pub(crate) mod membership;
+pub(crate) mod preemption;
 pub(crate) mod registers;
 pub(crate) mod service;
 pub(crate) mod stacks;
@@ -110,4 +112,10 @@ pub(crate) enum Promise {
     RepairsService,
     /// No instance is replaced unless a fault has made it unusable.
     KeepsInstances,
+    /// The tasks that have started and not ended never need more than their agent has.
+    TasksFit,
+    /// Regular work is never preempted.
+    RegularIsKept,
+    /// A preempted task of a job runs again when there is room, even if it has only one attempt.
+    VictimRunsAgain,
 }

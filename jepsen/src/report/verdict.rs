@@ -6,8 +6,8 @@ use mesarch_client::v1::TaskState;
 
 use crate::{
     checkers::{
-        Anomaly, disk_audit::AuditResult, leaks::PeakUsage, liveness, lost_entries, service::ServiceCounts,
-        stacks::StackCounts,
+        Anomaly, disk_audit::AuditResult, leaks::PeakUsage, liveness, lost_entries,
+        preemption::PreemptionCounts, service::ServiceCounts, stacks::StackCounts,
     },
     history::{Entry, Event, Kind, Op, Step},
     nemeses::Nemesis,
@@ -31,6 +31,8 @@ pub(crate) enum CheckedProperties {
     Stacks(StackCounts),
     /// Checkers for the clients of a service.
     Service(ServiceCounts),
+    /// Checkers for regular and preemptible work.
+    Preemption(PreemptionCounts),
 }
 
 /// Result of a run.
@@ -199,6 +201,7 @@ impl Counts {
             CheckedProperties::Service(counts) if counts.served == 0 => {
                 Some("no request was served".to_owned())
             }
+            CheckedProperties::Preemption(counts) => counts.inconclusive(),
             CheckedProperties::Tasks(_)
             | CheckedProperties::Stacks(_)
             | CheckedProperties::Service(_)
@@ -229,6 +232,10 @@ impl Counts {
                 format!("scheduled runs {}", counts.scheduled_runs),
             ],
             CheckedProperties::Service(counts) => counts.periods.clone(),
+            CheckedProperties::Preemption(counts) => vec![
+                format!("preempted tasks {}", counts.victims),
+                format!("faults during a grace period {}", counts.hits),
+            ],
             CheckedProperties::Members => vec![
                 format!("masters that left {}", self.left),
                 self.changes.describe("steps"),

@@ -11,10 +11,12 @@
 //! | [`membership`] | operators that add and remove masters |
 //! | [`stacks`] | a user who deploys, breaks and scales a stack |
 //! | [`service`] | clients that call a web server through every agent |
+//! | [`preemption`] | a user who scales a service in a cluster that is full of borrowers |
 //! | [`commit_probe`] | in every run: a client that writes all the time, for the liveness checker |
 
 pub(crate) mod commit_probe;
 pub(crate) mod membership;
+pub(crate) mod preemption;
 pub(crate) mod registers;
 pub(crate) mod service;
 pub(crate) mod stacks;

@@ -40,12 +40,12 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 const AIM_WITHIN_MS: u64 = 7000;
 /// The `replace_after` of runs whose faults silence agents. A busy machine can prolong a short fault beyond
 /// the default of 10 s.
-const PATIENT_REPLACE_AFTER_MS: u64 = 60_000;
+pub(super) const PATIENT_REPLACE_AFTER_MS: u64 = 60_000;
 /// A program that is ready after its first mark, and runs until SIGTERM.
 const SERVE: &str =
     r#"trap 'trap "" TERM; mark stop; exit' TERM; mark start; : > ready; while :; do sleep 600 & wait; done"#;
 
-fn wall_ms() -> u64 {
+pub(super) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 

@@ -41,7 +41,7 @@ const fn bug(fault: &'static str, workload: &'static str, nemesis: &'static str)
     Bug { fault, workload, nemesis, seconds: SECONDS, also: &[] }
 }
 
-const BUGS: [Bug; 18] = [
+const BUGS: [Bug; 20] = [
     bug("", "launch", "kill-leader"),
     bug("ack-before-sync", "register", "kill-all"),
     bug("sync-skipped", "register", "power-loss-all"),
@@ -55,6 +55,8 @@ const BUGS: [Bug; 18] = [
     bug("duplicate-launch", "launch", "none"),
     bug("launch-unstored", "launch", "kill-agent"),
     bug("over-offer", "launch", "none"),
+    bug("start-beside-victims", "preemption", "none"),
+    bug("preempt-regular", "preemption", "none"),
     Bug { seconds: STATES_COMPARED, ..bug("replica-differs@master-3", "launch", "none") },
     bug("index-unapplied", "stale-reads", "none"),
     Bug {
