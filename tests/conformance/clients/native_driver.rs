@@ -36,17 +36,21 @@ async fn cpp_scheduler(url: &str) -> Result<Command> {
     Ok(command)
 }
 
-/// Gives the driver the variables of `mesarch ca driver-files`, and the Unix user, role, name and token of a
-/// member of a team.
-async fn secure(cluster: &Cluster, command: &mut Command) -> Result<()> {
+/// Creates the driver's files, and the team `shop` with one member. Returns the member's token.
+async fn add_member(cluster: &Cluster) -> Result<String> {
     let dir = cluster.dir().join("driver");
     administer(cluster, &["ca", "driver-files", &dir.display().to_string()]).await?;
-    let variables = std::fs::read_to_string(dir.join("driver.env"))?;
-    command.envs(variables.lines().filter_map(|line| line.split_once('=')));
     std::fs::set_permissions(cluster.dir(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
     administer(cluster, &["team", "add", "shop", "--agent-network", "--unix-user", "nobody"]).await?;
-    let token = administer(cluster, &["user", "add", "alice", "--team", "shop"]).await?;
-    command.args(["nobody", "shop", "alice", &token]);
+    administer(cluster, &["user", "add", "alice", "--team", "shop"]).await
+}
+
+/// Gives the driver the variables of `mesarch ca driver-files`, and the Unix user, role, name and token of
+/// the member.
+fn secure(cluster: &Cluster, command: &mut Command, role: &str, token: &str) -> Result<()> {
+    let variables = std::fs::read_to_string(cluster.dir().join("driver/driver.env"))?;
+    command.envs(variables.lines().filter_map(|line| line.split_once('=')));
+    command.args(["nobody", role, "alice", token]);
     Ok(())
 }
 
@@ -112,35 +116,57 @@ async fn through_failovers(mut cluster: Cluster, mut scheduler: Command) -> Resu
 async fn the_cpp_driver_follows_killed_and_frozen_leaders_with_security() {
     let (cluster, url) = start_cluster(true).await.unwrap();
     let mut scheduler = cpp_scheduler(&url).await.unwrap();
-    secure(&cluster, &mut scheduler).await.unwrap();
+    let token = add_member(&cluster).await.unwrap();
+    secure(&cluster, &mut scheduler, "shop", &token).unwrap();
     through_failovers(cluster, scheduler).await.unwrap();
 }
 
-async fn spark() -> Result<()> {
+/// Starts a scenario of `jobs.py`.
+async fn start_spark(
+    cluster: &Cluster,
+    url: &str,
+    token: &str,
+    role: &str,
+    scenario: &str,
+) -> Result<Script> {
     let driver = installed("native-driver", "1.11.0").await?;
     let spark = installed("spark", "3.5.10").await?;
-    let (mut cluster, url) = start_cluster(true).await?;
-    let python = spark.join("bin/python");
-    let classes = cluster.dir().join("classes");
+    let sources = folder("conformance/clients/spark");
+
+    let classes = cluster.dir().join(format!("classes-{scenario}"));
     let mut javac = Command::new("javac");
     javac.arg("-cp").arg(spark.join("spark/jars/*")).arg("-d").arg(&classes);
-    ensure!(
-        javac
-            .arg(folder("conformance/clients/spark").join("MesosSchedulerDriver.java"))
-            .status()
-            .await?
-            .success()
-    );
+    ensure!(javac.arg(sources.join("MesosSchedulerDriver.java")).status().await?.success());
+
+    let python = spark.join("bin/python");
     let mut command = Command::new(&python);
-    command.arg(folder("conformance/clients/spark").join("jobs.py")).arg(url);
-    secure(&cluster, &mut command).await?;
+    command.arg(sources.join("jobs.py")).args([scenario, url]);
+    secure(cluster, &mut command, role, token)?;
     command.env("SPARK_HOME", spark.join("spark")).env("PYSPARK_PYTHON", &python);
     command.env("PYSPARK_SUBMIT_ARGS", format!("--driver-class-path {} pyspark-shell", classes.display()));
-    command
-        .env("BRIDGE_PYTHON", driver.join("bin/python"))
-        .env("BRIDGE_SCRIPT", folder("conformance/clients/spark").join("bridge.py"));
-    let mut script =
-        Script::start(command.envs([("LIBPROCESS_IP", "127.0.0.1"), ("SPARK_LOCAL_IP", "127.0.0.1")]))?;
+    command.env("BRIDGE_PYTHON", driver.join("bin/python")).env("BRIDGE_SCRIPT", sources.join("bridge.py"));
+    Script::start(command.envs([("LIBPROCESS_IP", "127.0.0.1"), ("SPARK_LOCAL_IP", "127.0.0.1")]))
+}
+
+async fn spark_with_preemption() -> Result<()> {
+    let (cluster, url) = start_cluster(true).await?;
+    let token = add_member(&cluster).await?;
+    administer(&cluster, &["team", "add", "shop", "--preemptible"]).await?;
+    administer(&cluster, &["quota", "set", "shop", "--guarantee", "cpus:2"]).await?;
+
+    let mut borrower = start_spark(&cluster, &url, &token, "shop/preemptible", "borrow").await?;
+    borrower.expect("BORROWED").await?;
+
+    // The borrower ends only after it has lost its executor, and has run a job on a new one.
+    let regular = start_spark(&cluster, &url, &token, "shop", "take-back").await?;
+    regular.finish(&[]).await?;
+    borrower.finish(&[]).await
+}
+
+async fn spark() -> Result<()> {
+    let (mut cluster, url) = start_cluster(true).await?;
+    let token = add_member(&cluster).await?;
+    let mut script = start_spark(&cluster, &url, &token, "shop", "faults").await?;
     script.expect("JOB 0").await?;
     let killed = cluster.kill_leader().await?;
     restart(&mut cluster, killed).await?;
@@ -184,5 +210,11 @@ mod long {
     #[ignore = "long"]
     async fn spark_with_security_survives_failovers_and_a_restart_of_the_agents() {
         spark().await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
+    async fn spark_borrows_and_another_application_takes_its_guarantee_back() {
+        spark_with_preemption().await.unwrap();
     }
 }

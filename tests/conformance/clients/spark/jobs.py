@@ -1,8 +1,4 @@
-"""Runs Spark jobs across faults: jobs.py MASTER USER ROLE PRINCIPAL SECRET
-
-Jobs 1 and 2 begin after a change of the leader, and job 3 after a restart of the agent. Each runs on a new executor: only a scheduler
-that gets offers can start one.
-"""
+"""Runs a Spark application: jobs.py SCENARIO MASTER USER ROLE PRINCIPAL SECRET"""
 
 import os
 import sys
@@ -23,7 +19,42 @@ def run_job():
     assert spark.parallelize(range(1000), 4).map(lambda number: number * number).sum() == 332833500
 
 
-master, user, role, principal, secret = sys.argv[1:]
+def survive_faults():
+    """Jobs 1 and 2 begin after a change of the leader, and job 3 after a restart of the agent.
+
+    Each runs on a new executor: only a scheduler that gets offers can start one.
+    """
+    for job in range(3):
+        wait_for("the next registration", lambda job=job: driver.registrations > job)
+        if job > 0:
+            assert spark._jsc.sc().killAndReplaceExecutor(str(job - 1))
+        run_job()
+        earlier_losses = driver.losses
+        print(f"JOB {job}", flush=True)
+
+    survive_one_loss(earlier_losses)
+    print("JOB 3", flush=True)
+
+
+def survive_one_loss(earlier_losses):
+    # Spark stops using an agent after two losses, and the cluster has no other agent.
+    wait_for("the loss of the executor", lambda: driver.losses > earlier_losses)
+    run_job()
+    losses = driver.losses - earlier_losses
+    assert losses == 1, f"one loss caused {losses} updates with TASK_LOST"
+
+
+def borrow():
+    run_job()
+    print("BORROWED", flush=True)
+    survive_one_loss(0)
+
+
+# The function of each scenario, and the CPUs of its executor. The agent has two.
+SCENARIOS = {"faults": (survive_faults, "1"), "borrow": (borrow, "1"), "take-back": (run_job, "2")}
+
+name, master, user, role, principal, secret = sys.argv[1:]
+scenario, cpus = SCENARIOS[name]
 os.environ["SPARK_USER"] = user
 secret_file = tempfile.NamedTemporaryFile("w")
 print(secret, file=secret_file, flush=True)
@@ -33,27 +64,14 @@ settings = {
     "spark.mesos.role": role,
     "spark.mesos.executor.home": os.environ["SPARK_HOME"],
     "spark.executor.memory": "512m",
-    "spark.executor.cores": "1",
-    "spark.cores.max": "1",
+    "spark.executor.cores": cpus,
+    "spark.cores.max": cpus,
     "spark.driver.host": "127.0.0.1",
     "spark.executorEnv.SPARK_LOCAL_IP": "127.0.0.1",
     "spark.ui.enabled": "false",
 }
 spark = SparkContext(f"mesos://{master}", "jobs", conf=SparkConf().setAll(settings.items()))
 driver = spark._jvm.org.apache.mesos.MesosSchedulerDriver
-for job in range(3):
-    wait_for("the next registration", lambda job=job: driver.registrations > job)
-    if job > 0:
-        assert spark._jsc.sc().killAndReplaceExecutor(str(job - 1))
-    run_job()
-    earlier_losses = driver.losses
-    print(f"JOB {job}", flush=True)
-
-# Spark stops using an agent after two losses, and the cluster has no other agent.
-wait_for("the loss of the executor", lambda: driver.losses > earlier_losses)
-run_job()
-losses = driver.losses - earlier_losses
-assert losses == 1, f"one restart caused {losses} updates with TASK_LOST"
-print("JOB 3", flush=True)
+scenario()
 spark.stop()
 print("DONE", flush=True)
