@@ -201,6 +201,41 @@ case_a_member_does_not_become_root_on_the_agent() {
   prints '^ *0  *0 ' mesarch run --image=box cat /proc/self/uid_map
 }
 
+# large_stack NAME SCRIPT: writes a stack that needs more than half of the agent's memory.
+large_stack() {
+  echo "{ name: $1, services: { box: { image: box, command: [sh, -c, '$2'], stop_grace_period: 25s,
+    deploy: { resources: { reservations: { memory: 3G } }, update_config: { monitor: 0s } } } } }" >"$1.yml"
+}
+
+# container_with TEXT: prints the id of the running container whose command has this text.
+container_with() { docker ps --no-trunc --format '{{.ID}} {{.Command}}' | grep "$1" | cut --delimiter=' ' --fields=1; }
+
+case_a_preempted_container_ends_in_its_grace_period_and_runs_again() {
+  set_up daemon.json
+  import_box
+  large_stack borrower 'trap "sleep 4; exit 7" TERM; sleep 601 & wait'
+  large_stack regular 'trap exit TERM; sleep 602 & wait'
+
+  : The team borrows beyond its limit.
+  mesarch team add blog --preemptible --limit mem:1024
+  eventually bob stack plan --preemptible borrower.yml
+  bob stack deploy --preemptible borrower.yml --yes
+  eventually prints '^sleep 601' ps -e -o args
+  victim=$(container_with 'sleep 601')
+
+  : The victim exits by itself before the container of the other team starts.
+  alice stack deploy regular.yml --yes
+  regular=$(container_with 'sleep 602')
+  events=$(docker events --since=10m --until=$((EPOCHSECONDS + 1)) --filter=event={start,die} --filter=container={"$victim","$regular"} \
+    --format '{{.Action}} {{index .Actor.Attributes "exitCode"}}' | xargs)
+  prints '^start die 7 start$' echo "$events"
+  lacks '^sleep 601' ps -e -o args
+
+  : The borrower returns when there is room.
+  alice stack rm regular --yes
+  eventually prints '^sleep 601' ps -e -o args
+}
+
 case_an_administrator_runs_an_image_with_its_own_user() {
   set_up daemon.json
   busybox_root root
