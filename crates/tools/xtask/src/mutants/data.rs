@@ -52,6 +52,7 @@ pub(super) const TARGETS: &[Target] = &[
             "data::",
             "jobs::a_one_off",
             "places::rule_4_a_rollback",
+            "queue::",
             "stale_steps::",
             "surveys::",
             "volumes::",
@@ -59,6 +60,7 @@ pub(super) const TARGETS: &[Target] = &[
         functions: &[
             ("apply/stack/anonymous.rs", "settle_anonymous_volumes newest_unbound_copy"),
             ("apply/stack/instances.rs", "is_failed_start"),
+            ("apply/stack/runs.rs", "give_up_instance count_as_lost"),
             ("apply/stack/step.rs", "add_instance"),
             (
                 "apply/stack/volumes.rs",
@@ -81,6 +83,7 @@ pub(super) const TARGETS: &[Target] = &[
             "consent::",
             "data::",
             "health::",
+            "queue::",
             "silence::",
             "since_backup::",
             "user_namespaces::",
@@ -94,7 +97,7 @@ pub(super) const TARGETS: &[Target] = &[
                 "data.rs",
                 "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
                  used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
-                 may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound",
+                 may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound has_local_data",
             ),
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),
@@ -110,6 +113,14 @@ pub(super) const TARGETS: &[Target] = &[
             ),
             ("users.rs", "running_users future_users mounted_parts"),
         ],
+        accepted: &[],
+    },
+    Target {
+        group: "core",
+        name: "services-core",
+        programs: &["--package=mesarch-master", "--lib"],
+        tests: &["operator::stacks"],
+        functions: &[("preemptible.rs", "make_preemptible")],
         accepted: &[],
     },
     Target {

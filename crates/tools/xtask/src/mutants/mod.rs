@@ -1,8 +1,9 @@
-//! Checks with `cargo-mutants` that tests notice every change to a decision about permissions or data.
+//! Checks with `cargo-mutants` that tests notice every change to a decision about permissions, data or
+//! preemption.
 //!
-//! A refusal that is missing breaks no feature, so ordinary tests do not notice it. `permissions.rs` and
-//! `data.rs` list the functions that decide, and the mutants that may survive. Only fast tests without root
-//! count.
+//! A refusal that is missing breaks no feature, so ordinary tests do not notice it. `permissions.rs`,
+//! `data.rs` and `preemption.rs` list the functions that decide, and the mutants that may survive. Only fast
+//! tests without root count.
 //!
 //! `cargo-mutants` would copy the sources and build all dependencies for each crate. It therefore works in a
 //! copy that lasts between runs. `target/mutants` has this copy in `sources`, its build in `build`, and the
@@ -10,6 +11,7 @@
 
 mod data;
 mod permissions;
+mod preemption;
 mod source_copy;
 
 use std::collections::BTreeSet;
@@ -44,7 +46,7 @@ struct Target {
 }
 
 fn targets() -> impl Iterator<Item = &'static Target> {
-    permissions::TARGETS.iter().chain(data::TARGETS)
+    permissions::TARGETS.iter().chain(data::TARGETS).chain(preemption::TARGETS)
 }
 
 /// Tests the mutants of the crates in `only`, or of all targets if `only` is empty.

@@ -272,6 +272,22 @@ fn a_borrower_that_returns_without_a_permission_is_preempted() {
 }
 
 #[test]
+fn a_borrower_that_returns_with_the_port_of_another_one_is_preempted() {
+    let mut cluster = Cluster::new("cpus:4;ports:[1-10]");
+    cluster.launch(BORROWER, "known", "cpus:1;ports:[9-9]");
+
+    let mut inventory = cluster.world.inventory(&cluster.agent);
+    let mut unknown = inventory.tasks[0].clone();
+    unknown.spec.id = "unknown".into();
+    unknown.launch.position += 1;
+    unknown.state = TaskState::Running;
+    inventory.tasks.push(unknown);
+
+    cluster.world.attach(&cluster.agent, Some(inventory));
+    assert_eq!(cluster.victims(), ["unknown"]);
+}
+
+#[test]
 fn shown_resources_include_borrowers_and_never_exceed_the_total() {
     let mut cluster = Cluster::new("cpus:4;mem:100");
     cluster.launch(BORROWER, "victim", "cpus:3;mem:10");
