@@ -181,7 +181,7 @@ impl<'a> Checker<'a> {
         self.expected.extend(new.difference(&old).map(|instance| ("start", *instance)));
         self.expected.extend(old.difference(&new).map(|instance| ("stop", *instance)));
         if goal.version > self.goal.version {
-            self.expected.push(("run", ("migrate", 1, goal.version)));
+            self.expected.push(("run", ("migrate", 0, goal.version)));
         }
 
         self.goal = goal;
@@ -226,8 +226,8 @@ mod tests {
     use super::*;
 
     /// A deploy, an update, a broken update, scaling, two scheduled times, and the removal.
-    const QUIET: &str = "goal web 2 1 0;start web 1 1 0;start web 2 1 0;start db 1 1 0;start db 2 1 0;run migrate 1 1 0;done web 2 1 0;\
-        goal web 2 2 0;run migrate 1 2 0;start web 1 2 0;stop web 1 1 300;start web 2 2 300;stop web 2 1 600;\
+    const QUIET: &str = "goal web 2 1 0;start web 1 1 0;start web 2 1 0;start db 1 1 0;start db 2 1 0;run migrate 0 1 0;done web 2 1 0;\
+        goal web 2 2 0;run migrate 0 2 0;start web 1 2 0;stop web 1 1 300;start web 2 2 300;stop web 2 1 600;\
         stop db 1 1 600;start db 1 2 600;stop db 2 1 900;start db 2 2 900;done web 2 2 900;\
         break web 2 2 900;run web 1 2 901;run web 1 2 902;run web 1 2 903;done web 2 2 903;\
         goal web 1 2 903;stop web 2 2 904;done web 1 2 904;run tick 1 2 60010;run tick 1 2 120010;\
@@ -266,7 +266,7 @@ mod tests {
                 "stop db 2 1 600;start db 1 2 600",
                 Promise::StaysReady,
             ),
-            ("repeated job", "run migrate 1 2 0", "run migrate 1 2 0;run migrate 1 2 0", Promise::AsQuietRun),
+            ("repeated job", "run migrate 0 2 0", "run migrate 0 2 0;run migrate 0 2 0", Promise::AsQuietRun),
             ("repeated start", "done web 1 2 904", "done web 1 2 904;start web 1 2 905", Promise::AsQuietRun),
             ("forgotten crash", "run web 1 2 901", "run web 1 2 901;run web 1 2 901", Promise::AsQuietRun),
             ("crash counted twice", "run web 1 2 901;", "", Promise::AsQuietRun),

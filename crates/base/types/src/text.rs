@@ -67,15 +67,6 @@ pub fn service_of_one_off(job: &str) -> Option<&str> {
     job.split_once(ONE_OFF_MARK).map(|(service, _)| service)
 }
 
-/// Names a slot in messages: `web.1`, or `render[0]` with the index of a task in an array.
-pub fn slot_label(service: &str, number: u32, is_in_array: bool) -> String {
-    if is_in_array {
-        format!("{service}[{}]", number.saturating_sub(1))
-    } else {
-        format!("{service}.{number}")
-    }
-}
-
 /// Sorts ports, and joins neighbors to ranges such as `8000-8010`.
 pub fn port_ranges(ports: impl IntoIterator<Item = u16>) -> Vec<String> {
     let ports: std::collections::BTreeSet<u16> = ports.into_iter().collect();

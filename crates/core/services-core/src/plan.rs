@@ -309,8 +309,8 @@ impl Recorder {
                         trace.record_replacement(service, instance, after.map(|after| after.ready()));
                     }
                     self.lines.push(format!(
-                        "stop {} on {}, because {reason}",
-                        stack.slot_label(name, instance.slot.number),
+                        "stop {name}.{} on {}, because {reason}",
+                        instance.slot.shown_number(),
                         state.host_of(&instance.agent)
                     ));
                 }
@@ -332,8 +332,9 @@ impl Recorder {
             if trace.failure.is_none() {
                 trace.starts += 1;
                 self.lines.push(format!(
-                    "start {} on {}",
-                    stack.slot_label(&launch.service, launch.slot.number),
+                    "start {}.{} on {}",
+                    launch.service,
+                    launch.slot.shown_number(),
                     state.host_of(&launch.agent)
                 ));
             }

@@ -50,7 +50,7 @@ pub(crate) fn overlay(
     }
 
     let name = if base.name.is_empty() {
-        format!("{}_{}.{}", stack.name, launch.service, launch.slot.number)
+        format!("{}_{}.{}", stack.name, launch.service, launch.slot.shown_number())
     } else {
         base.name
     };
@@ -95,7 +95,7 @@ fn instructions(
         kind: kind.into(),
         stack: stack.name.to_string(),
         service: launch.service.clone(),
-        slot: launch.slot.number,
+        slot: launch.slot.shown_number(),
         host: context.state.host_of(&launch.agent).to_owned(),
         has_own_network: is_mapped,
         uses_service_dns: is_mapped && uses_service_dns(stack, &launch.service, spec),
@@ -139,7 +139,7 @@ pub fn pull_task(stack: &Stack, template: &Template) -> Vec<u8> {
 /// instances alone.
 fn compose_labels(stack: &Stack, launch: &InstanceLaunch) -> [v1::Parameter; 4] {
     let of_one_off = service_of_one_off(&launch.service);
-    let number = launch.slot.number.to_string();
+    let number = launch.slot.shown_number().to_string();
     let labels = [
         ("project", &*stack.name),
         ("service", of_one_off.unwrap_or(&launch.service)),
@@ -180,7 +180,7 @@ fn data_volumes(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaun
 
 fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Environment {
     let mut variables = vec![
-        variable("MESARCH_SLOT", launch.slot.number.to_string()),
+        variable("MESARCH_SLOT", launch.slot.shown_number().to_string()),
         variable("MESARCH_REVISION", launch.revision.to_string()),
         variable("MESARCH_HOST", context.state.host_of(&launch.agent).to_owned()),
     ];

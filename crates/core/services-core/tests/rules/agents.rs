@@ -356,7 +356,7 @@ fn rule_13_a_restore_repeats_no_scheduled_run() {
         Cluster::with(&[job("report", "exit", pb::Job { schedule: "@hourly".into(), ..Default::default() })]);
     let backup = present.clone();
     assert_eq!(present.run(3600).len(), 1);
-    assert_eq!(restore(backup, &present).change(StackChange::Resume).run(3600), ["3540 +report.1 exit"]);
+    assert_eq!(restore(backup, &present).change(StackChange::Resume).run(3600), ["3540 +report.0 exit"]);
 }
 
 #[test]
@@ -635,10 +635,10 @@ fn rule_19_a_task_of_a_run_that_began_after_the_backup_is_stopped() {
     let mut present = Cluster::with(&[pb::Service { replicas: Some(2), ..job("report", "slow", hourly) }]);
     let backup = present.clone();
     present.change(StackChange::RunJob("report".into())).run(5);
-    present.report(&present.task("report.2"), TaskState::Finished, None);
+    present.report(&present.task("report.1"), TaskState::Finished, None);
     let mut cluster = restore(backup, &present);
     assert!(cluster.run(60).is_empty());
-    assert_eq!(cluster.change(StackChange::Resume).run(0), ["0 -report.1 slow"]);
+    assert_eq!(cluster.change(StackChange::Resume).run(0), ["0 -report.0 slow"]);
 }
 
 #[test]

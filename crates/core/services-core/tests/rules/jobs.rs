@@ -67,8 +67,8 @@ fn a_run_that_cannot_start_fails_at_the_deadline() {
 fn rule_13_overlapping_runs_are_skipped_allowed_or_replaced() {
     for (overlap, expected, log) in [
         (Overlap::Skip, [Running, Skipped], &[][..]),
-        (Overlap::Allow, [Running, Running], &["60 +report.1 slow"]),
-        (Overlap::Replace, [Stopped, Running], &["60 -report.1 slow", "60 +report.1 slow"]),
+        (Overlap::Allow, [Running, Running], &["60 +report.0 slow"]),
+        (Overlap::Replace, [Stopped, Running], &["60 -report.0 slow", "60 +report.0 slow"]),
     ] {
         let mut cluster = Cluster::with(&[job(
             "report",
@@ -91,7 +91,7 @@ fn rule_13_a_run_does_not_start_beside_its_stopping_predecessor() {
     let report = job("report", "slow", Job { overlap: Overlap::Replace.into(), ..Job::default() });
     let mut cluster = Cluster::with(&[pb::Service { shutdown_delay_ms: Some(5000), ..report }]);
     let log = cluster.change(StackChange::RunJob("report".into())).run(60);
-    assert_eq!(log, ["5 -report.1 slow", "5 +report.1 slow"]);
+    assert_eq!(log, ["5 -report.0 slow", "5 +report.0 slow"]);
 }
 
 #[test]
@@ -111,10 +111,10 @@ fn rule_13_an_unreachable_run_ends_at_the_next_scheduled_time() {
     let mut cluster = Cluster::with(&[job("report", "slow", scheduled("* * * * *"))]);
     let agent = cluster.task("report").agent;
     let inventory = cluster.lose(&agent);
-    assert_eq!(cluster.run(60), ["60 +report.1 slow"]);
+    assert_eq!(cluster.run(60), ["60 +report.0 slow"]);
     assert_eq!(runs(&cluster), [Failed, Running]);
     cluster.attach(&agent, inventory);
-    assert_eq!(cluster.run(0), ["0 -report.1 slow"]);
+    assert_eq!(cluster.run(0), ["0 -report.0 slow"]);
 }
 
 #[test]
@@ -131,7 +131,7 @@ fn rule_14_a_fixed_time_runs_after_a_skipped_hour_and_once_in_a_repeated_one() {
         cluster.simulation.wall = time(from);
         assert_eq!(
             cluster.deploy(std::slice::from_ref(&report)).run(3 * 3600),
-            [format!("{seconds} +report.1 exit")]
+            [format!("{seconds} +report.0 exit")]
         );
         assert_eq!(runs(&cluster), [Succeeded]);
     }
@@ -150,7 +150,7 @@ fn rule_14_a_clock_that_goes_back_repeats_nothing_unless_it_was_a_day_ahead() {
 fn a_run_can_be_stopped_in_a_paused_stack() {
     let mut cluster = Cluster::with(&[job("report", "slow", Job::default())]);
     cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::User));
-    assert_eq!(cluster.change(StackChange::StopRuns("report".into(), None)).run(0), ["0 -report.1 slow"]);
+    assert_eq!(cluster.change(StackChange::StopRuns("report".into(), None)).run(0), ["0 -report.0 slow"]);
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn a_run_can_report_its_result_after_a_time_without_a_leader() {
     cluster.simulation.now.0 += 10_000;
     cluster.begin_term(1);
     assert!(cluster.run(1).is_empty());
-    assert_eq!(cluster.run(60), ["14 -report.1 slow"]);
+    assert_eq!(cluster.run(60), ["14 -report.0 slow"]);
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn a_run_can_report_its_result_after_a_pause() {
     let mut cluster =
         Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(65_000), ..Job::default() })]);
     cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::User)).run(60);
-    assert_eq!(cluster.change(StackChange::Resume).run(60), ["15 -report.1 slow"]);
+    assert_eq!(cluster.change(StackChange::Resume).run(60), ["15 -report.0 slow"]);
 }
 
 #[test]
@@ -187,7 +187,7 @@ fn a_job_that_was_switched_off_or_scheduled_has_not_run_yet() {
     {
         assert_eq!(
             Cluster::with(&[earlier]).deploy(std::slice::from_ref(&report)).run(60),
-            ["0 +report.1 exit"]
+            ["0 +report.0 exit"]
         );
     }
 }
@@ -203,7 +203,7 @@ fn a_job_without_replicas_never_succeeds() {
 #[test]
 fn a_run_whose_instance_hangs_in_its_start_fails_at_the_deadline() {
     let mut cluster = Cluster::with(&[job("report", "mute", Job::default())]);
-    assert_eq!(cluster.run(600), ["540 -report.1 mute"]);
+    assert_eq!(cluster.run(600), ["540 -report.0 mute"]);
     assert_eq!(runs(&cluster), [Failed]);
 }
 
@@ -239,9 +239,9 @@ fn a_program_that_could_not_be_started_gets_two_free_attempts_on_other_agents() 
 fn a_failed_run_names_the_task_and_the_slot_that_have_failed() {
     let mut cluster =
         Cluster::with(&[pb::Service { replicas: Some(2), ..job("report", "slow", Job::default()) }]);
-    let failed = cluster.task("report.1").spec.id;
-    cluster.crash("report.1").run(1);
-    cluster.report(&cluster.task("report.2"), TaskState::Finished, None).run(1);
+    let failed = cluster.task("report.0").spec.id;
+    cluster.crash("report.0").run(1);
+    cluster.report(&cluster.task("report.1"), TaskState::Finished, None).run(1);
     let run = &cluster.stack().services["report"].runs[0];
     assert_eq!(run.last_task, Some(failed));
     assert!(run.reason.starts_with("1 of 2 tasks failed, first index 0 on node"), "{run:?}");

@@ -63,7 +63,7 @@ fn waiting_uses_no_timeout_and_each_task_has_its_own() {
     cluster.add_agent();
     assert_eq!(
         cluster.run(90),
-        ["0 +render.1 slow", "30 -render.1 slow", "30 +render.2 slow", "60 -render.2 slow"]
+        ["0 +render.0 slow", "30 -render.0 slow", "30 +render.1 slow", "60 -render.1 slow"]
     );
     assert_eq!(
         last_run(&cluster).reason,
@@ -123,13 +123,13 @@ fn a_scheduled_job_keeps_its_deadline() {
 #[test]
 fn a_task_on_an_unreachable_agent_runs_again_and_its_predecessor_is_killed_at_its_return() {
     let mut cluster = Cluster::with(&[array("slow", 3, three_attempts())]);
-    let agent = cluster.task("render.1").agent;
+    let agent = cluster.task("render.0").agent;
     assert!(cluster.silence(&agent, false).run(70).is_empty());
 
     let inventory = cluster.lose(&agent);
-    assert_eq!(cluster.run(5), ["1 +render.1 slow"]);
+    assert_eq!(cluster.run(5), ["1 +render.0 slow"]);
     cluster.attach(&agent, inventory);
-    assert_eq!(cluster.run(5), ["0 -render.1 slow"]);
+    assert_eq!(cluster.run(5), ["0 -render.0 slow"]);
 
     finish_tasks(&mut cluster);
     let run = last_run(&cluster);
@@ -213,16 +213,16 @@ fn after_a_restore_an_array_names_its_missing_results_and_continues_only_on_requ
 fn a_rerun_starts_only_the_failed_indexes() {
     let rerun = || StackChange::RunJob(RunRequest { only_failed: true, .."render".into() });
     let mut cluster = Cluster::with(&[array("slow", 9, Job::default())]);
-    cluster.crash("render.8");
+    cluster.crash("render.7");
     finish_tasks(&mut cluster);
     assert!(last_run(&cluster).reason.starts_with("1 of 9 tasks failed, first index 7 "));
-    assert!(cluster.stack().events.iter().any(|event| event.message.starts_with("render[0] on ")));
+    assert!(cluster.stack().events.iter().any(|event| event.message.starts_with("render.0 on ")));
 
     let mut resized = cluster.clone();
     resized.change(StackChange::Scale("render".into(), 10));
     assert!(matches!(resized.try_change(rerun()), Outcome::Denied(_)));
 
-    assert_eq!(cluster.change(rerun()).run(5), ["0 +render.8 slow"]);
+    assert_eq!(cluster.change(rerun()).run(5), ["0 +render.7 slow"]);
     finish_tasks(&mut cluster);
     assert_eq!((last_run(&cluster).state, last_run(&cluster).tasks.succeeded), (RunState::Succeeded, 9));
     assert!(cluster.stack().services["render"].runs[0].tasks.has_dropped_results());

@@ -242,11 +242,11 @@ fn rule_10_unhealthy_instances_are_replaced_one_at_a_time() {
 fn rule_15_dependencies_delay_rollouts_and_a_failed_job_cancels_them() {
     let stack = with_migration;
     let mut cluster = Cluster::with(&stack("exit", "v1"));
-    assert_eq!(cluster.deploy(&stack("slow", "v2")).run(3600), ["0 +migrate.1 slow"]);
+    assert_eq!(cluster.deploy(&stack("slow", "v2")).run(3600), ["0 +migrate.0 slow"]);
     assert_eq!(cluster.crash("web.1").run(60), ["1 +web.1 v1"]);
     assert!(cluster.crash("migrate").run(60).is_empty());
     assert_eq!([cluster.phase("migrate"), cluster.phase("web")], [Phase::Failed; 2]);
-    assert_eq!(cluster.deploy(&stack("slow", "v2")).run(1), ["0 +migrate.1 slow"]);
+    assert_eq!(cluster.deploy(&stack("slow", "v2")).run(1), ["0 +migrate.0 slow"]);
     assert_eq!(cluster.report(&cluster.task("migrate"), TaskState::Finished, None).run(60), ONE_BY_ONE);
 }
 
@@ -366,7 +366,7 @@ fn rule_15_a_failed_job_holds_back_newer_revisions_until_it_succeeds_and_the_sta
 fn rule_8_a_return_to_the_completed_job_stops_the_run_of_the_other_revision() {
     let mut cluster = Cluster::with(&with_migration("exit", "v1"));
     cluster.deploy(&with_migration("slow", "v1")).run(5);
-    assert_eq!(cluster.deploy(&with_migration("exit", "v1")).run(60), ["0 -migrate.1 slow"]);
+    assert_eq!(cluster.deploy(&with_migration("exit", "v1")).run(60), ["0 -migrate.0 slow"]);
 }
 
 #[test]
@@ -392,7 +392,7 @@ fn rule_7_a_rollback_repeats_no_job_that_has_succeeded() {
     cluster.report(&cluster.task("migrate"), TaskState::Finished, None).run(60);
     let first = Revision { is_rollback: true, ..Revision::clone(&cluster.stack().revisions[&1]) };
     assert_eq!(cluster.change(StackChange::Deploy(first)).run(60)[0], "0 +web.1 v1");
-    assert_eq!(cluster.deploy(&with_migration("slow", "v2")).run(0), ["0 +migrate.1 slow"]);
+    assert_eq!(cluster.deploy(&with_migration("slow", "v2")).run(0), ["0 +migrate.0 slow"]);
 }
 
 #[test]

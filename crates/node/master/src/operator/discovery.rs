@@ -84,7 +84,7 @@ fn target_groups(state: &State, stack: &Stack) -> Vec<Value> {
                     ("stack", stack.name.to_string()),
                     ("role", stack.role.to_string()),
                     ("service", service.clone()),
-                    ("slot", endpoint.instance.slot.number.to_string()),
+                    ("slot", endpoint.instance.slot.shown_number().to_string()),
                     ("task", endpoint.task.to_string()),
                     ("hostname", endpoint.agent.hostname.to_string()),
                     ("port", target.to_string()),

@@ -75,7 +75,7 @@ impl Places {
         }
         // A release is no excuse.
         for change in &step.places {
-            let key = (change.service.clone(), change.slot.number as usize);
+            let key = (change.service.clone(), change.slot.shown_number() as usize);
             let Some((new, old)) = change.place.as_ref().zip(self.0.get_mut(&key)) else { continue };
             old.resources = old.resources.min(&new.resources.quantities());
             if old.agent != new.agent {

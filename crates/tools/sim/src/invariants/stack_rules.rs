@@ -210,7 +210,7 @@ impl StackRules {
     ) -> Result<(), Violation> {
         let policy = policy(&launch.service);
         let ids: Vec<_> = reachable(state, policy.name).map(|task| &task.spec.id).collect();
-        let in_slot = ids.iter().filter(|id| slot_of(id).1 == launch.slot.number as usize).count();
+        let in_slot = ids.iter().filter(|id| slot_of(id).1 == launch.slot.shown_number() as usize).count();
         // `data_kept` checks the services with data.
         let in_slot_max = if policy.stop_first { 1 } else { 2 };
         require(in_slot <= in_slot_max, "a slot has at most two instances, or one with stop-first", &ids)?;

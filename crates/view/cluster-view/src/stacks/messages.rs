@@ -394,9 +394,8 @@ impl View {
 
     fn slot_on(&self, service: &ServiceRow, id: SlotId, agent: Option<&AgentId>) -> StackSlot {
         StackSlot {
-            slot: id.number,
+            slot: id.shown_number(),
             run: id.run,
-            is_in_array: service.record.is_array(),
             agent_id: agent.map(AgentId::to_string).unwrap_or_default(),
             hostname: agent.map_or("", |agent| self.state.host_of(agent)).to_owned(),
             ..StackSlot::default()

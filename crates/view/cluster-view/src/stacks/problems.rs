@@ -201,7 +201,7 @@ fn of_stalls(row: &StackRow) -> Option<Problem> {
     let mut names = Vec::new();
     for service in &row.services {
         let slots = service.record.slots.iter().filter(|(_, slot)| stalls_machines(slot));
-        names.extend(slots.map(|(id, _)| format!("{stack}/{}.{}", service.name, id.number)));
+        names.extend(slots.map(|(id, _)| format!("{stack}/{}.{}", service.name, id.shown_number())));
     }
 
     let (cause, subject) = match &names[..] {

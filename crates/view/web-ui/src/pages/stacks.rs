@@ -8,7 +8,6 @@ use mesarch_proto::cluster::{
     Stack, StackSlot, stack_event, stack_run::State as RunState, stack_slot::State as SlotState,
 };
 use mesarch_state::model::stack::Pause;
-use mesarch_types::text::slot_label;
 use mesarch_types::{WallMillis, text::first_few};
 
 use super::{revision::revision_path, service::slot_ports};
@@ -246,7 +245,7 @@ impl PageContext {
             @for (name, slot) in &shown {
                 tr {
                     td.name {
-                        (self.instance_link(stack, &slot.task_id, &slot_label(name, slot.slot, slot.is_in_array)))
+                        (self.instance_link(stack, &slot.task_id, &format!("{name}.{}", slot.slot)))
                         @if slot.run > 0 { " " small { "run " (slot.run) } }
                     }
                     td { (slot_status(slot.state())) }

@@ -504,8 +504,9 @@ fn slots_with_other_use(state: &State, change: &Change) -> Option<Vec<SlotKey>> 
     let stack = state.stack_of(framework)?;
     let (name, number, _) = stack.parse_task_id(task)?;
     // The record of the instance may be gone, so the run is unknown.
-    let runs = stack.services.get(name)?.active_runs().map(|run| run.number).chain([0]);
-    Some(runs.map(|run| (stack.name.clone(), name.to_owned(), SlotId { run, number })).collect())
+    let in_runs = stack.services.get(name)?.active_runs().map(|run| SlotId::of_task(run.number, number));
+    let slots = in_runs.chain([SlotId { run: 0, number }]);
+    Some(slots.map(|slot| (stack.name.clone(), name.to_owned(), slot)).collect())
 }
 
 /// The message of the task's last status, as one short line.

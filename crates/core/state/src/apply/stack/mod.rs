@@ -92,7 +92,7 @@ impl Stack {
     /// Adds an event about an instance.
     fn record_instance(&mut self, at: CommandStamp, kind: EventKind, task: &TaskId, host: &str, text: &str) {
         if let Some((service, slot, _)) = self.parse_task_id(task) {
-            let message = format!("{} on {host}: {text}", self.slot_label(service, slot));
+            let message = format!("{service}.{slot} on {host}: {text}");
             self.record(at, kind, service, Some(task.clone()), message);
         }
     }

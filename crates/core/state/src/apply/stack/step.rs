@@ -393,7 +393,7 @@ impl ApplyContext<'_> {
         info.merge(overlay).map_err(|_| UNKNOWN)?;
         let id = TaskId::from(info.task_id.value.as_str());
         require(
-            stack.parse_task_id(&id) == Some((&name, slot.number, spec.template.fingerprint)),
+            stack.parse_task_id(&id) == Some((&name, slot.shown_number(), spec.template.fingerprint)),
             "a task has a wrong id",
         )?;
 

@@ -21,9 +21,8 @@ use std::{
 };
 
 use mesarch_types::{
-    AgentId, Epoch, FrameworkId, Millis, Resources, Role, TaskId, WallMillis, cbor,
-    data::VolumeId,
-    text::{slot_label, split_instance_id},
+    AgentId, Epoch, FrameworkId, Millis, Resources, Role, TaskId, WallMillis, cbor, data::VolumeId,
+    text::split_instance_id,
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
@@ -357,21 +356,16 @@ impl Stack {
     }
 
     pub(crate) fn task_id_prefix(&self, service: &str, slot: SlotId) -> String {
-        format!("{}_{service}.{}.", self.name, slot.number)
+        format!("{}_{service}.{}.", self.name, slot.shown_number())
     }
 
-    /// Returns the service, the number of the slot and the fingerprint in the id of a task.
+    /// Returns the service, the shown number of the slot and the fingerprint in the id of a task.
     pub fn parse_task_id<'a>(&self, id: &'a TaskId) -> Option<(&'a str, u32, Fingerprint)> {
         let (service, slot, suffix) =
             split_instance_id(id.as_str().strip_prefix(&*self.name)?.strip_prefix('_')?)?;
         let (_, digits) = suffix.split_once('-')?;
         let fingerprint = u32::from_str_radix(digits, 16).ok()?;
         Some((service, slot, Fingerprint(fingerprint)))
-    }
-
-    /// Names a slot in messages.
-    pub fn slot_label(&self, service: &str, number: u32) -> String {
-        slot_label(service, number, self.services.get(service).is_some_and(|job| job.is_array()))
     }
 
     /// The name of a task's service, and its record.

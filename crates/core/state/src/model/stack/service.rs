@@ -104,11 +104,6 @@ impl Service {
         self.runs.iter().rfind(|run| run.tasks.total > 0)
     }
 
-    /// Returns true for a job whose runs have several tasks.
-    pub fn is_array(&self) -> bool {
-        self.last_run_with_tasks().is_some_and(|run| run.tasks.total > 1)
-    }
-
     /// The runs that have not ended.
     pub fn active_runs(&self) -> impl Iterator<Item = &Run> {
         self.runs.iter().filter(|run| run.state == RunState::Running)
@@ -137,12 +132,17 @@ pub struct SlotId {
 impl SlotId {
     /// The slot of a task of a run.
     pub fn of_task(run: u32, index: u32) -> Self {
-        Self { run, number: index + 1 }
+        Self { run, number: index.saturating_add(1) }
     }
 
     /// The index of the slot's task in its run, from 0.
     pub fn index(self) -> u32 {
         self.number.saturating_sub(1)
+    }
+
+    /// The number that users see, also in the ids of tasks. In a job, it is the index.
+    pub fn shown_number(self) -> u32 {
+        if self.run == 0 { self.number } else { self.index() }
     }
 }
 

@@ -9,7 +9,7 @@ use mesarch_proto::cluster::{
     stack_slot,
 };
 use mesarch_proto::stack::ChangeReply;
-use mesarch_types::text::{first_few, slot_label};
+use mesarch_types::text::first_few;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::lookup::{label, lacks_agents, revision, service_of};
@@ -320,7 +320,7 @@ fn rollout_result(stack: &Stack, goal: Goal<'_>, own_revision: u32) -> Result<Op
     // After a restore, or after its rollout is done, nothing else would fail such a service.
     for service in services {
         if let Some(slot) = service.slots.iter().find(|slot| slot.needs_volume) {
-            bail!("{} cannot start: {}", slot_label(&service.name, slot.slot, slot.is_in_array), slot.reason);
+            bail!("{}.{} cannot start: {}", service.name, slot.slot, slot.reason);
         }
     }
 

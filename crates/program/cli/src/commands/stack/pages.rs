@@ -5,7 +5,7 @@ use mesarch_proto::cluster::{
     ServicePlan, Stack, StackPlan, StackRevision, StackRun, StackService, StackSlot, VolumeCopy,
     service_plan::Change, stack_slot,
 };
-use mesarch_types::text::{shell_word, slot_label};
+use mesarch_types::text::shell_word;
 use serde::Serialize;
 
 use super::lookup::{label, revision};
@@ -164,7 +164,7 @@ fn instances(stack: &Stack, limit: usize) -> String {
 fn instance(service: &StackService, slot: &StackSlot) -> [String; 6] {
     let ports = slot.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
     [
-        slot_label(&service.name, slot.slot, slot.is_in_array),
+        format!("{}.{}", service.name, slot.slot),
         slot.state().to_string(),
         slot.hostname.clone(),
         ports,

@@ -9,7 +9,6 @@ use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
     Stack, StackEvent, StackService, stack_event::Type, stack_service::Rollout, stack_slot::State,
 };
-use mesarch_types::text::slot_label;
 
 use super::lookup::lacks_agents;
 use super::output::last_lines;
@@ -144,7 +143,7 @@ impl Reasons {
                 State::Stopping => SLOW_STOP,
                 _ => continue,
             };
-            waits.push((slot_label(&service.name, slot.slot, slot.is_in_array), &slot.reason, after));
+            waits.push((format!("{}.{}", service.name, slot.slot), &slot.reason, after));
         }
 
         // Each group has the first wait with its reason, and the number of further waits.
