@@ -103,6 +103,7 @@ async fn compare_api(master: &str) -> Result<()> {
         let query = match path.as_str() {
             "/v1/resolve" => "kind=task&name=web".to_owned(),
             "/v1/stacks/revision" => format!("stack={}", text(&task["framework_name"])),
+            "/v1/stacks/run" => format!("stack={}&job=task&limit=1", text(&task["framework_name"])),
             "/v1/tasks/kill" => format!("framework={}&id={}", text(&task["framework_id"]), text(&task["id"])),
             _ => String::new(),
         };

@@ -26,6 +26,7 @@ pub mod fields;
 mod instance_report;
 pub mod json;
 pub mod required;
+mod run_counts;
 mod task_instructions;
 pub mod wire;
 

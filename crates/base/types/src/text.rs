@@ -67,15 +67,20 @@ pub fn service_of_one_off(job: &str) -> Option<&str> {
     job.split_once(ONE_OFF_MARK).map(|(service, _)| service)
 }
 
-/// Sorts ports, and joins neighbors to ranges such as `8000-8010`.
-pub fn port_ranges(ports: impl IntoIterator<Item = u16>) -> Vec<String> {
-    let ports: std::collections::BTreeSet<u16> = ports.into_iter().collect();
-    let ports: Vec<u16> = ports.into_iter().collect();
-    let text = |range: &[u16]| match range {
+/// Sorts numbers, and joins neighbors to ranges such as `8000-8010`.
+pub fn number_ranges(numbers: impl IntoIterator<Item = u32>) -> Vec<String> {
+    let numbers: std::collections::BTreeSet<u32> = numbers.into_iter().collect();
+    let numbers: Vec<u32> = numbers.into_iter().collect();
+    let text = |range: &[u32]| match range {
         [first, .., last] => format!("{first}-{last}"),
-        single => single.iter().map(u16::to_string).collect(),
+        single => single.iter().map(u32::to_string).collect(),
     };
-    ports.chunk_by(|port, next| port + 1 == *next).map(text).collect()
+    numbers.chunk_by(|number, next| number + 1 == *next).map(text).collect()
+}
+
+/// Like [`number_ranges`], for ports.
+pub fn port_ranges(ports: impl IntoIterator<Item = u16>) -> Vec<String> {
+    number_ranges(ports.into_iter().map(u32::from))
 }
 
 #[cfg(test)]

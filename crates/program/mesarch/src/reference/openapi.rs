@@ -97,6 +97,10 @@ impl Components<'_> {
             "A revision as a Compose file, or the differences between two.",
             revision,
         );
+        let report = self.of_kind(Kind::Message(self.message("RunReport")));
+        let fields =
+            "RunQuery.stack! RunQuery.job! RunQuery.run RunQuery.limit RunQuery.first_index RunQuery.state";
+        get(self, "stacks/run", fields, "A run of a job, and a page of its tasks.", report);
 
         let lists = LISTS.map(|list| self.of_field(&self.field(&format!("Objects.{list}"))));
         for (name, items) in LISTS.into_iter().zip(lists.clone()) {

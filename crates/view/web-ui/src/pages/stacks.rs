@@ -5,10 +5,14 @@ use std::cmp::Reverse;
 use maud::{Markup, html};
 use mesarch_cluster_view::{StackRow, StackState};
 use mesarch_proto::cluster::{
-    Stack, StackSlot, stack_event, stack_run::State as RunState, stack_slot::State as SlotState,
+    RunQuery, Stack, StackRun, StackSlot, run_task, stack_event, stack_run::State as RunState,
+    stack_slot::State as SlotState,
 };
 use mesarch_state::model::stack::Pause;
-use mesarch_types::{WallMillis, text::first_few};
+use mesarch_types::{
+    WallMillis,
+    text::{first_few, number_ranges},
+};
 
 use super::{revision::revision_path, service::slot_ports};
 use crate::{
@@ -24,6 +28,8 @@ use crate::{
 const OVERVIEW_ROWS_MAX: usize = 5;
 /// Maximum number of runs, and of events, on the page of a stack.
 const HISTORY_MAX: usize = 25;
+/// Maximum number of failed indexes that are shown for a run.
+const FAILED_INDEXES_MAX: u32 = 100;
 
 fn wall(seconds: f64) -> WallMillis {
     WallMillis((seconds * 1000.0) as u64)
@@ -282,7 +288,7 @@ impl PageContext {
                 tr {
                     td.name { (self.instance_link(stack, &run.task_id, &format!("{name}, run {}", run.number))) }
                     td { (run_status(run.state())) }
-                    td.reason { (run.reason) }
+                    td.reason { (self.run_tasks(stack, name, run)) (run.reason) }
                     td.n { (self.ago(wall(run.start_time))) }
                     td.n.p2 { @if let Some(end) = run.end_time { (self.ago(wall(end))) } }
                     td.n.p2 { (run.revision) }
@@ -299,6 +305,28 @@ impl PageContext {
             ("Revision", "n p2"),
         ];
         table_section("Runs", [shown.len(), by_age.count()], &columns, rows)
+    }
+
+    /// Writes the counts and the failed indexes of a run that has several tasks.
+    fn run_tasks(&self, stack: &Stack, job: &str, run: &StackRun) -> Markup {
+        let Some(counts) = run.tasks.filter(|counts| counts.total > 1) else { return html! {} };
+        let query = RunQuery {
+            stack: stack.name.clone(),
+            job: job.to_owned(),
+            run: run.number,
+            state: run_task::State::Failed.into(),
+            limit: counts.failed.min(FAILED_INDEXES_MAX),
+            ..RunQuery::default()
+        };
+        let report = self.view.run_report(&query).unwrap_or_default();
+        let ranges = number_ranges(report.tasks.iter().map(|task| task.index));
+
+        html! {
+            div { (counts.to_string()) }
+            @if !ranges.is_empty() {
+                div { "Failed indexes: " (ranges.join(", ")) @if report.next_index.is_some() { ", …" } }
+            }
+        }
     }
 
     fn revisions(&self, row: &StackRow, stack: &Stack) -> Markup {

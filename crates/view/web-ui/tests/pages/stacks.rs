@@ -749,6 +749,11 @@ fn the_report_of_a_run_counts_and_filters_its_tasks() {
 
     let queued = report(State::Queued);
     assert_eq!((queued.tasks[0].index, queued.next_index), (1, Some(3)));
+
+    let html = shop.cluster.browser(None).open("/ui/stacks/shop").html;
+    for text in ["1 failed, 19 queued", "Failed indexes: 0<", "web.0 on node1"] {
+        assert_contains(&html, text);
+    }
 }
 
 #[test]

@@ -8,8 +8,8 @@ use mesarch_http_server::RequestContext;
 use mesarch_http_server::node_api::{endpoints as node, request_parsing::method_not_allowed};
 use mesarch_mesos_api::Query;
 use mesarch_proto::cluster::{
-    EventsRequest, Freshness, KillTasksRequest, Kind, ListRequest, NameRequest, Objects, QueueRequest,
-    RevisionRequest, SummaryRequest, TaskLaunch,
+    EventsRequest, Freshness, KillTasksRequest, Kind, ListRequest, NameRequest, Objects, QueueRequest, RevisionRequest,
+    RunQuery, SummaryRequest, TaskLaunch, run_task,
 };
 use serde_json::{Value, json};
 
@@ -91,6 +91,7 @@ fn parameters_of(path: ClusterPath, has_name: bool) -> &'static str {
         ClusterPath::Resolve => "kind name framework min_index wait_ms",
         ClusterPath::Events => "since search kind id launch min_index wait_ms",
         ClusterPath::Revision => "stack revision base min_index wait_ms",
+        ClusterPath::Run => "stack job run limit first_index state min_index wait_ms",
         ClusterPath::Kill => "framework id launch grace_period_ms",
     }
 }
@@ -180,6 +181,21 @@ async fn execute(
                 base: parameters.parsed("base")?,
             };
             json!(reader.revision(request).await?)
+        }
+        ClusterPath::Run => {
+            let state = parameters
+                .or_default::<run_task::State>("state")
+                .map_err(|_| invalid("state: must be queued, running, succeeded, failed or stopped"))?;
+            let query = RunQuery {
+                freshness,
+                stack: parameters.text("stack"),
+                job: parameters.text("job"),
+                run: parameters.or_default("run")?,
+                limit: parameters.or_default("limit")?,
+                first_index: parameters.or_default("first_index")?,
+                state: state.into(),
+            };
+            json!(reader.run(query).await?)
         }
         ClusterPath::Kill => {
             let request = KillTasksRequest {

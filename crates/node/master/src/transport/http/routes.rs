@@ -86,6 +86,7 @@ pub(super) enum ClusterPath {
     Resolve,
     Events,
     Revision,
+    Run,
     Kill,
 }
 
@@ -215,6 +216,7 @@ const TABLE: &[(&str, Endpoint, &str)] = &[
         Endpoint::Cluster(ClusterPath::Revision),
         "a revision as a Compose file; stack, revision, base",
     ),
+    ("/master/v1/stacks/run", Endpoint::Cluster(ClusterPath::Run), "a run of a job; stack, job, run, limit"),
     ("/master/v1/stacks/change", Endpoint::Stacks(StackCall::Change), "POST a change of a stack"),
     ("/master/v1/stacks/plan", Endpoint::Stacks(StackCall::Plan), "POST a change, and get its plan"),
     ("/master/v1/resolve", Endpoint::Cluster(ClusterPath::Resolve), "the objects with a name; kind, name"),
