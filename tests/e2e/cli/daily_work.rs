@@ -53,6 +53,15 @@ impl Shell {
         Ok(serde_json::from_str(&self.out(&format!("{line} -o json")).await?)?)
     }
 
+    /// Starts a detached run, and returns the ids of its tasks when all run, one in each line.
+    async fn start_tasks(&self, flags: &str) -> Result<String> {
+        let job = self.out(&format!("run --detach --launch-timeout 1m {flags}")).await?;
+        let report = self.json(&format!("job status {}", job.trim())).await?;
+        let tasks = report["tasks"].as_array().context("tasks")?;
+        let ids: Vec<&str> = tasks.iter().filter_map(|task| task["instance"]["id"].as_str()).collect();
+        Ok(ids.join("\n"))
+    }
+
     /// Repeats a command until its output has all `texts`.
     pub(super) async fn shows(&self, line: &str, texts: &[&str]) -> Result<()> {
         wait_for(&format!("{texts:?} in the output of {line}"), async || {
@@ -200,7 +209,7 @@ async fn logs_finds_lines_and_times_across_rotations() {
 
 async fn stopping() -> Result<()> {
     let (mut cluster, shell) = cluster(3, 1, &[]).await?;
-    let ids = shell.out("run --detach --name web --tasks 2 sleep 600").await?;
+    let ids = shell.start_tasks("--name web --tasks 2 sleep 600").await?;
     let ids: Vec<&str> = ids.lines().collect();
     let mut attached = Running::start(shell.command("run --name attached", "echo up; exec sleep 600")?)?;
     ensure!(attached.line().await? == "up");
@@ -253,7 +262,7 @@ async fn resources_and_input() -> Result<()> {
     let agent_flags = vec!["--resources=cpus:1;mem:2G;disk:1.5G;gpus:1".to_owned()];
     let cluster = Cluster::start(1, 1, Settings { secure: true, agent_flags, ..Settings::default() }).await?;
     let shell = Shell::of(&cluster);
-    for mode in ["--name=attached", "--name=detached --detach"] {
+    for mode in ["--name=attached", "--name=detached --detach --launch-timeout=1m"] {
         shell.out(&format!("run {mode} --mem 1.5G --disk 512M --gpus 1 true")).await?;
     }
     let tasks = shell.json("get tasks --all").await?;
@@ -292,7 +301,9 @@ async fn run_gets_sizes_with_units_gpus_input_and_a_terminal() {
 async fn killed_client() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &["--resources=cpus:1"]).await?;
     // Only one of the tasks fits, so the command keeps waiting.
-    let mut client = shell.command("run --detach --tasks 2 --cpus 1 --name lonely sleep 600", "")?.spawn()?;
+    let mut client = shell
+        .command("run -d --launch-timeout 1m --tasks 2 --cpus 1 --name lonely sleep 600", "")?
+        .spawn()?;
     shell.shows("get tasks", &["running"]).await?;
     client.kill().await?;
     shell.shows("get stacks", &["run-lonely-", "1/2"]).await?;
@@ -306,8 +317,9 @@ async fn killed_client() -> Result<()> {
     shell.out("stop queue").await?;
     ensure!(waiting.wait().await? == 128 + 15, "the second task must not start");
 
-    let waiting =
-        Running::start(shell.command("run --detach --tasks 2 --cpus 1 --name pair sleep 600", "")?)?;
+    let waiting = Running::start(
+        shell.command("run -d --launch-timeout 1m --tasks 2 --cpus 1 --name pair sleep 600", "")?,
+    )?;
     shell.shows("get tasks pair", &["running"]).await?;
     shell.out("stop pair").await?;
     ensure!(waiting.wait().await? == 128 + 15);
@@ -316,12 +328,13 @@ async fn killed_client() -> Result<()> {
         "the second task must not start"
     );
 
-    let waiting = Running::start(shell.command("run --detach --cpus 2 --name large true", "")?)?;
+    let waiting =
+        Running::start(shell.command("run -d --launch-timeout 1m --cpus 2 --name large true", "")?)?;
     shell.shows("get stacks", &["run-large-"]).await?;
     ensure!(shell.out("stop large").await?.ends_with(" stopped\n") && waiting.wait().await? == 128 + 15);
     shell.exits(125, "run --detach --cpus 2 --launch-timeout 300ms true", "").await?;
 
-    let ids = shell.out("run --detach --tasks 3 sleep 600").await?;
+    let ids = shell.start_tasks("--tasks 3 sleep 600").await?;
     let stops: Vec<_> = ids
         .lines()
         .map(|id| Running::start(shell.command(&format!("stop {id}"), "")?))
@@ -346,7 +359,7 @@ async fn maintenance() -> Result<()> {
     let anybody = json!({ "type": "ANY" });
     let acls = json!({ "permissive": true, "drain_agents": [{ "principals": anybody, "agents": { "type": "NONE" } }] });
     administer_with(&cluster, &["acl", "set", "--yes"], &acls.to_string()).await?;
-    ann.out("run --detach --name job --tasks 2 --user nobody sleep 600").await?;
+    ann.start_tasks("--name job --tasks 2 --user nobody sleep 600").await?;
     let agents = admin.json("get agents").await?;
     let id = agents[0]["short_id"].as_str().context("an id")?;
     let host = agents[0]["hostname"].as_str().context("a host")?;
@@ -399,7 +412,7 @@ async fn stopping_for_others() -> Result<()> {
         &json!({ "permissive": true, "teardown_frameworks": nobody }).to_string(),
     )
     .await?;
-    let ids = ann.out("run --detach --tasks 2 --user nobody sleep 600").await?;
+    let ids = ann.start_tasks("--tasks 2 --user nobody sleep 600").await?;
     let (first, second) = ids.trim().split_once('\n').context("two ids")?;
     ensure!(bob.exits(1, &format!("stop {first} --yes"), "").await?.err.contains("teardown_frameworks"));
     ensure!(ann.exits(2, "stop r", "").await?.err.contains("matches 2 tasks"));

@@ -65,7 +65,7 @@ async fn an_agent_without_an_answer_is_asked_once_and_followed_when_it_returns()
     let (mut cluster, shell) = cluster(1, 1, &[]).await?;
     deploy(&cluster, &shell, "shop", "web: { command: 'echo page; sleep 600', deploy: { replicas: 2 } }")
         .await?;
-    shell.exits(0, "run --detach --tasks 2 --name pair", "echo page; sleep 600").await?;
+    shell.exits(0, "run -d --launch-timeout 1m --tasks 2 --name pair", "echo page; sleep 600").await?;
     shell.shows("logs shop/web", &["[web.1] page", "[web.2] page"]).await?;
     cluster.agents[0].kill()?;
     let mut followers = Vec::new();

@@ -1,6 +1,7 @@
 //! Tests of the command line: exit statuses, output, and leftover files and processes.
 
 mod agent_settings;
+mod batch_jobs;
 mod daily_work;
 pub(crate) mod dev;
 mod interactive;

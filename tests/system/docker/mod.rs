@@ -220,7 +220,8 @@ async fn a_team_stays_inside_its_container(engine: &Engine) -> Result<()> {
     let expected = format!("{user}\n{user}\n{group}\nCapBnd:\t0000000000000000\nNoNewPrivs:\t1\n");
     let ended = run_as(&cluster, Some(&alice), &["run", "--image=shell", line]).await?;
     ensure!(ended.status == 0 && ended.out == expected && !ended.err.contains("denied"), "{ended:?}");
-    run_as(&cluster, Some(&alice), &["run", "--detach", "--name=idle", "--image=shell", "sleep 600"]).await?;
+    let idle = ["run", "--detach", "--launch-timeout=1m", "--name=idle", "--image=shell", "sleep 600"];
+    run_as(&cluster, Some(&alice), &idle).await?;
     let ended = run_as(&cluster, Some(&alice), &["exec", "idle", "sh", "-c", line]).await?;
     ensure!(ended.out == expected, "{ended:?}");
     let file = command::files_below(cluster.dir()).into_iter().find(|path| path.ends_with("file"));

@@ -58,11 +58,12 @@ async fn fill(cluster: &Cluster, prometheus: &Prometheus) -> Result<Running> {
     prometheus.shows(r#"sum(mesarch_task_failures_total{state="TASK_FAILED"})"#, 12.0).await?;
 
     succeed(cluster, "quota set eng --guarantee cpus:1 --limit cpus:3").await?;
-    let in_role = succeed(cluster, "run --detach --role eng --tasks 12 --cpus 0.25 --mem 32 sleep 600");
+    let in_role =
+        succeed(cluster, "run -d --launch-timeout 1m --role eng --tasks 12 --cpus 0.25 --mem 32 sleep 600");
     prometheus.expect(&[r#"MesarchRoleAtLimit,role="eng""#], in_role).await?;
     let wait = async { Running::start(command(cluster, "run --quiet --role eng true")?) };
     let waiting = prometheus.expect(&[r#"MesarchLongWait,role="eng""#], wait).await?;
-    let rest = succeed(cluster, "run --detach --tasks 3 --cpus 0.25 --mem 32 sleep 600");
+    let rest = succeed(cluster, "run -d --launch-timeout 1m --tasks 3 --cpus 0.25 --mem 32 sleep 600");
     prometheus.expect(&[r#"MesarchClusterFull,resource="cpus""#], rest).await?;
     Ok(waiting)
 }

@@ -333,7 +333,7 @@ case_a_retired_agent_can_return_and_a_gone_agent_cannot() {
   set_up
 
   : SIGUSR1 retires an agent, which can return. One that is gone is not restarted.
-  mesarch run --detach --name last sleep 987
+  mesarch run --detach --launch-timeout 1m --name last sleep 987
   # Other processes may end meanwhile. The `kill` of Bash succeeds if at least one process gets the signal.
   mapfile -t executors < <(processes_named mesarch-exec)
   kill -HUP "${executors[@]}"

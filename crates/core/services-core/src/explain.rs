@@ -9,17 +9,17 @@ use mesarch_state::{
     },
 };
 use mesarch_types::{
-    AgentId, ConditionsByAgent, Constraint, FaultDomain, Millis, Predicate, Quantities, Resources, Scalar,
-    Selector, WallMillis, text::first_few,
+    AgentId, ConditionsByAgent, Constraint, FaultDomain, Millis, Predicate, Quantities, Resources, Role,
+    Scalar, Selector, WallMillis, text::first_few,
 };
 
 use crate::{
     agents::{
         filter::{self, Planned},
-        resources::{could_fit, free_quota, free_resources, lacking_port},
+        resources::{could_fit, free_quota, free_resources, is_large_enough, lacking_port},
     },
     context::{Context, Inputs, ServiceView, Target},
-    data, replacement,
+    data, job, replacement,
     unknown::{self, Conflict},
 };
 
@@ -383,8 +383,13 @@ fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> S
             format!("resources: no agent has {} free together", first_few(amounts))
         }
     };
-    let advice = if view.context.stack.role.is_preemptible() {
+    let is_queued = job::waits_in_queue(view);
+    let advice = if is_queued && !agents.iter().any(|agent| is_large_enough(view, target, agent)) {
+        "no agent is large enough, so the job cannot start; ask for less, or add a larger agent"
+    } else if view.context.stack.role.is_preemptible() {
         "preemptible work waits until enough unreserved resources are idle"
+    } else if is_queued {
+        "the task starts when there is room"
     } else {
         "reserve less in `deploy.resources`, or make room"
     };
@@ -407,8 +412,15 @@ fn quota(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     let mut needs = target.spec.template.resources.iter();
     let (name, needed) =
         needs.find(|(name, needed)| free.get_exact(name).is_some_and(|free| *needed > free))?;
+
+    let limit = state.quota(&Role::from(stack.role.top_level()))?.limits().get(name);
+    let advice = if job::waits_in_queue(view) && needed > limit {
+        "that exceeds its whole limit, so the job cannot start; ask for less, or raise the quota"
+    } else {
+        "raise the quota, or stop something"
+    };
     Some(format!(
-        "quota: an instance needs {} {}, and {} has {} left; raise the quota, or stop something",
+        "quota: an instance needs {} {}, and {} has {} left; {advice}",
         amount(name, needed),
         label(name),
         stack.role.top_level(),

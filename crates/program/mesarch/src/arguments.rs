@@ -152,7 +152,7 @@ fn runs_command(arguments: &[OsString]) -> bool {
     let Ok(matches) = cli.try_get_matches_from(arguments) else { return false };
     match matches.subcommand() {
         Some(("run" | "exec", _)) => true,
-        Some(("job" | "service", action)) => action.subcommand_name() == Some("run"),
+        Some(("job" | "service", action)) => matches!(action.subcommand_name(), Some("run" | "wait")),
         _ => false,
     }
 }

@@ -20,8 +20,9 @@ fn hint(command: &str, word: &str) -> Option<&'static str> {
         ("ps" | "top", _) | ("get", "pods" | "containers") => "use `mesarch get tasks`",
         ("version", _) => "use `mesarch --version`",
         ("get", "node" | "nodes") => "use `mesarch get agents`",
-        ("get", "service" | "services" | "jobs" | "deployments")
-        | ("service" | "job", "ls" | "list" | "ps") => {
+        ("get", "jobs") | ("job", "ps") => "use `mesarch job list`",
+        ("submit" | "sbatch", _) | ("job", "submit") => "use `mesarch run --detach COMMAND`",
+        ("get", "service" | "services" | "deployments") | ("service", "ls" | "list" | "ps") => {
             "`mesarch stack list` lists the stacks, and `mesarch stack status STACK` shows the services of one"
         }
         ("describe", "stack" | "service" | "job") | ("stack", "ps" | "services") => {

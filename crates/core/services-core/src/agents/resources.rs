@@ -63,14 +63,19 @@ pub(crate) fn could_fit(view: &ServiceView<'_>, target: Target<'_>, agent: &Agen
     let vacant =
         view.context.state.vacant_resources(stack, view.name, target.id, agent).cloned().unwrap_or_default();
     let free = free_resources(agent, &stack.role).saturating_add(&vacant);
+    lacking_port(view, target, agent, &free).is_none() && is_large_enough(view, target, agent)
+}
+
+/// Returns true if the next instance of a slot would fit on an agent that runs nothing else.
+pub(crate) fn is_large_enough(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> bool {
+    let stack = view.context.stack;
     let template = &target.spec.template;
     let total = if stack.role.is_preemptible() {
         usable(&agent.lendable(), &stack.role)
     } else {
         usable(&agent.total(), &stack.role)
     };
-    lacking_port(view, target, agent, &free).is_none()
-        && allocate(0, agent, template, &Held::default(), &total).is_ok()
+    allocate(0, agent, template, &Held::default(), &total).is_ok()
 }
 
 /// Returns a fixed port that the agent itself or another slot has.

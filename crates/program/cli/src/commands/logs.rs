@@ -30,6 +30,7 @@ Examples:
   mesarch logs --since 10m web          also --since 2026-01-31T08:00:00Z
   mesarch logs --timestamps web
   mesarch logs shop/web                 the present and earlier instances of a service; shop/web.2 is one slot
+  mesarch logs sweep.7                  the task of a job with the index 7
 
 The task's standard output goes to the standard output, and its standard error to the standard error.
 A name means all live tasks that have it, or else the newest one, and the other tasks of their `mesarch run`. With several
@@ -136,6 +137,12 @@ async fn copy(arguments: &Arguments) -> Result<ExitCode> {
     let name = &arguments.task;
     let framework = arguments.framework.as_deref();
     let found = operator.resolve(&named(Kind::Task, name, framework)).await?;
+    if found.tasks.is_empty()
+        && framework.is_none()
+        && let Some(task) = stack::job::task_by_index(&operator, name).await
+    {
+        return copy_task(&operator, arguments, &task, None).await.map(|()| ExitCode::SUCCESS);
+    }
 
     let is_exact = found.tasks.iter().any(|task| [&task.id, &task.short_id, &task.name].contains(&name));
     if !is_exact && framework.is_none() && means_service(&operator, name).await {

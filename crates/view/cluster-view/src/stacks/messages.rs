@@ -493,6 +493,7 @@ impl View {
                 .or(record.revision)
                 .unwrap_or_default(),
             failures: slot.failures,
+            is_unplaceable: slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable()),
             needs_volume: matches!(
                 slot.wait,
                 Some((WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart, _))

@@ -1,4 +1,4 @@
-//! `mesarch run --detach`: deploys a stack with one job, and waits until its tasks have started.
+//! A `mesarch run` that does not depend on this process: a stack with one job.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,17 +7,18 @@ use anyhow::{Context, Result, bail};
 use mesarch_client::builders::framework;
 use mesarch_client::operator::Operator;
 use mesarch_client::v1::{TaskId, TaskStatus};
-use mesarch_proto::cluster::{Kind, ListRequest, Stack, Task, stack_run};
-use mesarch_proto::stack::{Definition, Job, Service, StopRuns, Update, change_request::Change};
+use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task, stack_run};
+use mesarch_proto::stack::{ChangeReply, Definition, Job, Service, StopRuns, Update, change_request::Change};
 use mesarch_types::RUN_LABEL;
 use rustix::process::Signal;
-use tokio::sync::oneshot;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use super::{Arguments, Placement, outcome};
 use crate::commands::stack::follower::{Follower, check_active};
 use crate::commands::stack::lookup::{is_ended_run, service_and_slot, service_of};
 use crate::commands::stack::progress::Reasons;
+use crate::commands::stack::run::{FollowOptions, follow_run};
+use crate::duration::Span;
 use crate::exit_status::{causes, status_of_signal};
 use crate::messages::eprint;
 use crate::model::has_ended;
@@ -29,6 +30,10 @@ const JOB: &str = "task";
 const DEADLINE_MAX_MS: u64 = 366 * 86_400_000;
 /// Maximum number of characters of the task's name in the name of the stack.
 const NAME_CHARS_MAX: usize = 20;
+/// Maximum time for which `--detach` waits for the scheduler's first decision about an array, and about a
+/// single task. A job behind others in the queue may get none.
+const ARRAY_DECISION_WITHIN: Duration = Duration::from_secs(1);
+const TASK_DECISION_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns true if a stack is a detached run that has not ended, and whose tasks have this name.
 pub(crate) fn is_active_run(stack: &Stack, task_name: &str) -> bool {
@@ -47,7 +52,7 @@ pub(crate) async fn stop(operator: &Operator, stack: &str) -> Result<()> {
 }
 
 /// Describes the stack of a run.
-pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
+async fn definition(arguments: &Arguments) -> Result<Definition> {
     let builder = arguments.task.builder("")?;
     let placement = Placement::find(arguments).await?;
     let deadline_ms =
@@ -66,7 +71,13 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
         constraints: arguments.constraint.iter().map(|constraint| constraint.0.clone()).collect(),
         update: Some(Update { deadline_ms: Some(deadline_ms), ..Update::default() }),
         shutdown_delay_ms: Some(0),
-        job: Some(Job::default()),
+        job: Some(Job {
+            max_concurrent: arguments.queue.max_concurrent,
+            max_attempts: arguments.queue.retries.map(|retries| u32::from(retries) + 1),
+            timeout_ms: arguments.queue.time_limit.map(Span::as_ms),
+            gang: arguments.queue.gang,
+            ..Job::default()
+        }),
         labels: [(RUN_LABEL.to_owned(), arguments.task.name().to_owned())].into(),
         ..Service::default()
     };
@@ -75,41 +86,41 @@ pub(super) async fn definition(arguments: &Arguments) -> Result<Definition> {
     Ok(Definition { services: vec![job], role: placement.role, user, is_run: true, ..Definition::default() })
 }
 
-/// Starts the tasks, and prints their ids. Returns the exit status.
-pub(super) async fn start(
-    arguments: &Arguments,
-    definition: Definition,
-    interrupted: oneshot::Receiver<Signal>,
-) -> Result<u8> {
+/// Stores the job, and follows it unless the user detaches. Returns the exit status.
+pub(super) async fn submit(arguments: &Arguments) -> Result<u8> {
+    let definition = definition(arguments).await?;
     let operator = arguments.target.operator()?;
     let name = stack_name(arguments.task.name());
     arguments.report(&format!(
-        "running on the cluster at {}, as the stack {name}",
+        "running on the cluster at {}, as the job {name}",
         arguments.target.masters()?.label()
     ));
 
-    let timeout = sleep(arguments.launch_timeout.map_or(Duration::MAX, |span| span.0));
-    // A signal must not cancel this request, because the stop could overtake it.
     let reply = operator.change_stack(&name, Change::Deploy(definition)).await?;
-
-    let started = async {
-        let stack = wait_for_start(arguments, Follower::new(&operator, &name, reply.index)).await?;
-        report(arguments, &operator, &stack).await
-    };
-    let result = tokio::select! {
-        biased;
-        Ok(signal) = interrupted => Ok(status_of_signal(signal)),
-        () = timeout => Err(anyhow::anyhow!("the tasks have not started within --launch-timeout")),
-        started = started => match started {
-            Ok(status) => return Ok(status),
-            failed => failed,
-        },
-    };
-
-    if let Err(error) = stop(&operator, &name).await {
-        eprint(&format!("{}; if tasks still run, `mesarch stack rm {name}` ends them", causes(&error)));
+    let mut follower = Follower::new(&operator, &name, reply.index);
+    if !arguments.detach {
+        arguments.report(&format!("Ctrl-C leaves the job running; `mesarch job stop {name}` stops it"));
+        let stack = follower.next_existing().await?;
+        let options = FollowOptions { is_quiet: arguments.quiet, ..FollowOptions::default() };
+        follow_run(&operator, &stack, JOB, &ChangeReply { run: 1, ..reply }, options).await?;
+        return Ok(0);
     }
-    result
+
+    print_line(&name)?;
+    arguments
+        .report(&format!("`mesarch job wait {name}` follows it; see also `job status`, `logs` and `stop`"));
+
+    let limit = arguments.launch_timeout.map_or(Duration::MAX, |span| span.0);
+    let Ok(started) = timeout(limit, wait_for_start(arguments, follower)).await else {
+        if let Err(error) = stop(&operator, &name).await {
+            eprint(&format!("{}; if tasks still run, `mesarch stack rm {name}` ends them", causes(&error)));
+        }
+        bail!("the tasks have not started within --launch-timeout");
+    };
+    match started? {
+        Some(stack) => report(arguments, &operator, &stack).await,
+        None => Ok(0),
+    }
 }
 
 fn stack_name(task_name: &str) -> String {
@@ -120,16 +131,28 @@ fn stack_name(task_name: &str) -> String {
     ["run"].into_iter().chain(words).chain([&*random]).collect::<Vec<_>>().join("-")
 }
 
-async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Result<Stack> {
+/// Returns the stack when its tasks have started, or `None` if the command does not wait for that.
+async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Result<Option<Stack>> {
+    let submitted = Instant::now();
     let mut reasons = Reasons::default();
     loop {
         let stack = follower.next_existing().await?;
         let job = service_of(&stack, JOB)?;
+        if arguments.launch_timeout.is_none() && leaves_to_queue(job, arguments.tasks, submitted.elapsed()) {
+            // The reason may be that the job can never start, so --quiet does not hide it.
+            if let Some(slot) = job.slots.iter().find(|slot| slot.is_unplaceable)
+                && is_queued(job)
+            {
+                eprint(&format!("queued: {}", slot.reason));
+            }
+            return Ok(None);
+        }
+
         let counts = job.runs.first().and_then(|run| run.tasks).unwrap_or_default();
-        let have_all_started = job.ready + counts.succeeded + counts.failed >= u32::from(arguments.tasks);
+        let have_all_started = job.ready + counts.finished() >= u32::from(arguments.tasks);
         let has_run_ended = job.runs.iter().any(|run| run.end_time.is_some());
         if have_all_started || has_run_ended {
-            return Ok(stack);
+            return Ok(Some(stack));
         }
 
         check_active(&stack)?;
@@ -139,7 +162,23 @@ async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Re
     }
 }
 
-/// Prints the ids and states of the tasks. Returns the status of the first one that has already failed.
+fn is_queued(job: &StackService) -> bool {
+    job.runs.first().is_none_or(|run| run.state() == stack_run::State::Queued)
+}
+
+/// Returns true if `--detach` exits without a report about the start. A single task that has room is awaited,
+/// because it is often a server whose port the user needs.
+fn leaves_to_queue(job: &StackService, tasks: u16, waited: Duration) -> bool {
+    if job.slots.iter().any(|slot| slot.is_unplaceable) {
+        return true;
+    }
+    if tasks > 1 {
+        return !is_queued(job) || waited >= ARRAY_DECISION_WITHIN;
+    }
+    is_queued(job) && waited >= TASK_DECISION_WITHIN
+}
+
+/// Prints the states and ports of the tasks. Returns the status of the first one that has already failed.
 async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Result<u8> {
     let request = ListRequest {
         kind: Kind::Task.into(),
@@ -151,6 +190,9 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
     let by_slot: BTreeMap<_, &Task> = tasks.iter().map(|task| (service_and_slot(task), task)).collect();
 
     let program = arguments.task.command.first().map(String::as_str);
+    // A failed attempt may be followed by another one.
+    let job = service_of(stack, JOB)?;
+    let has_failures = job.runs.first().and_then(|run| run.tasks).is_some_and(|counts| counts.failed > 0);
     let mut exit_status = 0;
     for task in by_slot.into_values() {
         let status = TaskStatus {
@@ -167,13 +209,11 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
             arguments.report(&line)
         }
 
-        print_line(&task.id)?;
-        if has_ended(task) && exit_status == 0 {
+        if has_ended(task) && exit_status == 0 && has_failures {
             exit_status = outcome::exit_status(&status, program, None);
         }
     }
 
-    let job = service_of(stack, JOB)?;
     if exit_status != 0 {
         return Ok(exit_status);
     }

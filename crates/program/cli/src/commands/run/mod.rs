@@ -1,5 +1,4 @@
-//! `mesarch run`: runs a command as one or more tasks, with its own framework or, with `--detach`, as a
-//! stack.
+//! `mesarch run`: runs a command as one or more tasks, with its own framework or as a stored job.
 
 pub(super) mod detached;
 mod outcome;
@@ -51,13 +50,16 @@ Examples:
   mesarch run --tasks 3 sh -c 'echo $MESARCH_TASK_INDEX on $(hostname)'
   mesarch run --constraint rack=b2 --volume /srv/data:data:ro ls data
   mesarch run --detach --name web --port any sh -c 'python3 -m http.server $PORT0'
+  mesarch run --detach --name sweep --tasks 5000 --retries 2 sh -c 'simulate $MESARCH_TASK_INDEX'
 
 The exit status is that of the command, 128+n if signal n ended the command, 127 if there is no such command, 126 if it
 cannot be executed, or 125 if Mesarch failed or the usage was wrong. Of several tasks, the first failed one counts.
 Ctrl-C kills the tasks, and a second Ctrl-C does not wait for their end.
+With --detach, an option of the queue, or over 1000 tasks, the masters store a job, which waits and runs without this
+command. Ctrl-C then ends only the waiting. `mesarch job` lists, awaits, repeats and stops jobs.
 With -i or -t, the task only waits, and the command runs next to it as with `mesarch exec`. So an image needs /bin/sh, and mkfifo
 or sleep. Its entry point is not used, and `mesarch logs` does not have the output.
-`mesarch logs` and `mesarch stop` accept the name or id of a task. Nothing restarts a task; `mesarch stack` does that.";
+`mesarch logs` and `mesarch stop` accept the name or id of a task. `mesarch stack` keeps a service running.";
 
 /// Failover timeout of the framework. If this process dies, its tasks are killed after this time.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,20 +67,22 @@ const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 const LAST_MESSAGE_WITHIN: Duration = Duration::from_millis(50);
 /// Maximum time to search for a leader before the first subscription.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of tasks of a run that is its own framework. A larger run is stored as a job.
+const FRAMEWORK_TASKS_MAX: u16 = 1000;
 
 /// Runs a command on the cluster and prints its output
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// Print the ids of the tasks when they run, and leave them running
+    /// Store a job, print its name, and exit. Waits only for the start of a single task that finds room
     #[arg(long, short, conflicts_with_all = ["interactive", "tty"])]
     detach: bool,
     /// Print only the output of the command, and errors
     #[arg(long, short)]
     quiet: bool,
-    /// Number of tasks, at most 1000. Each has its number in $MESARCH_TASK_INDEX, and before each line of its
-    /// output
-    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000), conflicts_with_all = ["interactive", "tty"])]
+    /// Number of tasks, at most 10000. Each has its index from 0 in $MESARCH_TASK_INDEX, and before each line
+    /// of its output
+    #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=10_000), conflicts_with_all = ["interactive", "tty"])]
     tasks: u16,
     /// Condition for agents: NAME=VALUE, NAME!=VALUE, NAME~REGEX, NAME!~REGEX, NAME or !NAME. NAME is an
     /// attribute, hostname, @region or @zone. May be repeated
@@ -94,13 +98,37 @@ pub struct Arguments {
     /// User as which the command runs on the agent [default: that of the team, or else the current user]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Fail unless all tasks have started within this time [default: no limit]
+    /// Stop and fail unless all tasks have started within this time; --detach then waits for their start
+    /// [default: no limit]
     #[arg(long, value_name = "TIME")]
     launch_timeout: Option<Span>,
     #[command(flatten)]
     task: TaskArguments,
     #[command(flatten)]
     target: Target,
+    #[command(flatten)]
+    queue: QueueFlags,
+}
+
+const QUEUE_HEADING: &str = "Options of the queue";
+
+/// Flags that only a stored job can have.
+#[derive(clap::Args, Default, PartialEq)]
+struct QueueFlags {
+    /// Maximum number of tasks that run at once [default: 1000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000), help_heading = QUEUE_HEADING)]
+    max_concurrent: Option<u32>,
+    /// Further attempts of a task that fails or loses its agent. On an agent that is only cut off, the
+    /// earlier attempt may still run [default: 0]
+    #[arg(long, value_name = "N", help_heading = QUEUE_HEADING)]
+    retries: Option<u16>,
+    /// Kill an attempt after this time. Waiting in the queue does not count [default: no limit]
+    #[arg(long, value_name = "TIME", help_heading = QUEUE_HEADING)]
+    time_limit: Option<Span>,
+    /// Start all tasks together, at most 100, and stop all if one fails. They find index 0 at
+    /// $MESARCH_GANG_ADDRESS and $MESARCH_GANG_PORT
+    #[arg(long, conflicts_with = "max_concurrent", help_heading = QUEUE_HEADING)]
+    gang: bool,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
@@ -109,6 +137,17 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
     if arguments.launch_timeout.is_some_and(|timeout| timeout.0.is_zero()) {
         return Err(usage("--launch-timeout: must be above 0"));
+    }
+    if arguments.queue.time_limit.is_some_and(|limit| limit.0.is_zero()) {
+        return Err(usage("--time-limit: must be above 0"));
+    }
+    if arguments.is_stored() && arguments.task.is_interactive() {
+        return Err(usage(
+            "a job in the queue has no input; leave out -i and -t, or the options of the queue",
+        ));
+    }
+    if arguments.is_stored() && !arguments.detach && arguments.launch_timeout.is_some() {
+        return Err(usage("--launch-timeout: a job in the queue has it only with --detach"));
     }
     if arguments.task.tty && !is_on_terminal() {
         return Err(usage(
@@ -132,10 +171,8 @@ async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
         }
     }
 
-    if arguments.detach {
-        let definition = detached::definition(arguments).await?;
-        return with_signals(async |interrupted| detached::start(arguments, definition, interrupted).await)
-            .await;
+    if arguments.is_stored() {
+        return detached::submit(arguments).await;
     }
 
     let run = Run::subscribe(arguments).await?;
@@ -178,6 +215,11 @@ pub(super) fn framework_name(task_name: &str) -> String {
 }
 
 impl Arguments {
+    /// Returns true if the masters store the run as a job.
+    fn is_stored(&self) -> bool {
+        self.detach || self.queue != QueueFlags::default() || self.tasks > FRAMEWORK_TASKS_MAX
+    }
+
     fn is_preemptible(&self) -> bool {
         self.preemptible || self.role.as_deref().is_some_and(|role| Role::from(role).is_preemptible())
     }

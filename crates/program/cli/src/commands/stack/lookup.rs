@@ -5,6 +5,7 @@ use std::fmt;
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
+use mesarch_types::RUN_LABEL;
 use mesarch_types::suggestion::closest;
 use mesarch_types::text::{first_few, split_instance_id, split_slot};
 
@@ -149,6 +150,53 @@ pub(crate) async fn service(operator: &Operator, name: &str) -> Result<(Stack, S
     Ok((stack, service))
 }
 
+/// The name under which [`job`] finds a job.
+pub(super) fn job_label(stack: &Stack, job: &str) -> String {
+    if stack.is_run { stack.name.clone() } else { format!("{}/{job}", stack.name) }
+}
+
+/// Finds a job like a service. A job of `mesarch run` has the name of its stack, and that of its tasks.
+pub(super) async fn job(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
+    if !name.contains('/')
+        && let Some(run) = stored_run(&all_stacks(operator).await?, name)?
+    {
+        let stack = model::stack(operator, &run).await?;
+        let job = model::first(stack.services.clone())?;
+        return Ok((stack, job));
+    }
+
+    let (stack, job) = service(operator, name).await?;
+    if !job.is_job {
+        return Err(usage(format!("{name} is a service, not a job; see `mesarch service --help`")));
+    }
+    Ok((stack, job))
+}
+
+/// Returns the stack of the `mesarch run` with this name: the active one, or else the newest.
+fn stored_run(stacks: &[Stack], name: &str) -> Result<Option<String>> {
+    // The name of a deployed job has precedence.
+    if stacks.iter().any(|stack| !stack.is_run && service_of(stack, name).is_ok_and(|found| found.is_job)) {
+        return Ok(None);
+    }
+
+    let has_name = |job: &StackService| job.labels.get(RUN_LABEL).is_some_and(|label| label == name);
+    let (ended, active): (Vec<&Stack>, Vec<&Stack>) = stacks
+        .iter()
+        .filter(|stack| stack.is_run && (stack.name == name || stack.services.iter().any(has_name)))
+        .partition(|stack| is_ended_run(stack));
+    if active.len() > 1 {
+        let names = first_few(active.iter().map(|stack| &stack.name));
+        return Err(usage(format!(
+            "{} active jobs have the name {name:?}; use one of {names}",
+            active.len()
+        )));
+    }
+
+    let submitted = |stack: &Stack| stack.revision.as_ref().map_or(0.0, |revision| revision.time);
+    let newest = ended.into_iter().max_by(|left, right| submitted(left).total_cmp(&submitted(right)));
+    Ok(active.first().copied().or(newest).map(|stack| stack.name.clone()))
+}
+
 /// Returns true if `SERVICE` or `STACK_SERVICE` exists.
 fn is_service(stacks: &[Stack], name: &str) -> bool {
     stacks.iter().any(|stack| service_of(stack, name).is_ok()) || split_task_prefix(stacks, name).is_some()
@@ -274,6 +322,27 @@ mod tests {
         assert_eq!(split_task_prefix(&stacks, "blog_db"), None);
         let meanings = ["db", "blog_web", "shop", "shpo"].map(|name| means_service(&stacks, name));
         assert_eq!(meanings, [true, true, false, false]);
+    }
+
+    #[test]
+    fn the_name_of_a_run_means_the_active_one_or_else_the_newest() {
+        use mesarch_proto::cluster::{StackRevision, StackRun};
+        let stacks =
+            [(2.0, Some(5.0)), (1.0, Some(5.0)), (0.0, None), (3.0, None)].map(|(time, end_time)| Stack {
+                name: format!("run-{time}"),
+                is_run: true,
+                revision: Some(StackRevision { time, ..Default::default() }),
+                services: vec![StackService {
+                    labels: [(RUN_LABEL.to_owned(), "sweep".to_owned())].into(),
+                    runs: vec![StackRun { end_time, ..Default::default() }],
+                    ..Default::default()
+                }],
+                ..Stack::default()
+            });
+        assert_eq!(stored_run(&stacks[..2], "sweep").unwrap().unwrap(), "run-2");
+        assert_eq!(stored_run(&stacks[..3], "sweep").unwrap().unwrap(), "run-0");
+        assert!(stored_run(&stacks, "sweep").is_err());
+        assert_eq!(stored_run(&stacks, "run-1").unwrap().unwrap(), "run-1");
     }
 
     #[test]

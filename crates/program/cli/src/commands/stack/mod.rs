@@ -11,9 +11,11 @@ mod output;
 mod pages;
 pub(super) mod progress;
 mod readiness;
-mod run;
+mod results;
+pub(super) mod run;
 pub(crate) mod service;
 mod volume;
+mod wait_for_run;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use super::lookup::service_and_slot;
 use crate::commands::logs::Selection;
 use crate::exit_status::causes;
 use crate::format::{printable, utc_seconds};
@@ -64,6 +65,8 @@ pub(super) struct Copies {
     pub(super) selection: Selection,
     /// Puts `SERVICE.SLOT` before each line.
     pub(super) has_prefix: bool,
+    /// Ended tasks for the next update, by id. The history of their framework may no longer have them.
+    pub(super) located: BTreeMap<String, Task>,
     /// Tells the copiers of each task that it has ended.
     ends: BTreeMap<String, watch::Sender<bool>>,
     /// Live tasks whose output cannot be located yet. Their error is printed once.
@@ -80,6 +83,7 @@ impl Copies {
             framework_id: stack.framework_id.clone(),
             selection,
             has_prefix: false,
+            located: BTreeMap::new(),
             ends: BTreeMap::new(),
             postponed: BTreeSet::new(),
             running: JoinSet::new(),
@@ -103,7 +107,11 @@ impl Copies {
         self.postponed.retain(|id| tasks.contains_key(id.as_str()));
 
         let new = self.admit(tasks);
+        let located = std::mem::take(&mut self.located);
         let find = async |id: &str| {
+            if let Some(task) = located.get(id) {
+                return anyhow::Ok(task.clone());
+            }
             model::first(self.operator.find(&named(Kind::Task, id, Some(&self.framework_id))).await?.tasks)
         };
         // Without a leader, each request waits for a timeout.
@@ -186,7 +194,7 @@ impl Copies {
     async fn open(&self, task: &Task, is_live: bool, silent: &SilentAgents) -> Result<Vec<Copier>> {
         let sandbox = Sandbox::of_task(self.operator.access(), task)?;
         let prefix =
-            if self.has_prefix { Some(format!("[{}] ", printable(instance_name(task)))) } else { None };
+            if self.has_prefix { Some(format!("[{}] ", printable(&instance_name(task)))) } else { None };
         let mut copiers = self.selection.copiers(&sandbox, prefix.as_deref(), self.selection.start(task)?);
 
         // The copiers of a live task wait for their agent instead.
@@ -210,8 +218,8 @@ impl Copies {
 }
 
 /// Returns `SERVICE.SLOT`.
-fn instance_name(task: &Task) -> &str {
-    task.name.split_once('_').map_or(&*task.name, |(_, name)| name)
+fn instance_name(task: &Task) -> String {
+    service_and_slot(task).map_or_else(|| task.name.clone(), |(service, slot)| format!("{service}.{slot}"))
 }
 
 /// Returns false after it has reported an error.

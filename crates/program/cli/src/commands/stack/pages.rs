@@ -30,7 +30,10 @@ pub(super) fn print_list<T: Serialize>(rows: &[T], output: Output, table: fn(&[T
     })
 }
 
-fn table<const N: usize>(columns: [(&str, Style); N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+pub(super) fn table<const N: usize>(
+    columns: [(&str, Style); N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> String {
     let rows: Vec<_> = rows.into_iter().map(Vec::from).collect();
     render_with_expendable(Screen::of_stdout(), &columns, &rows, &["TASK"])
 }

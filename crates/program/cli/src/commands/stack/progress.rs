@@ -10,8 +10,9 @@ use mesarch_proto::cluster::{
     Stack, StackEvent, StackService, stack_event::Type, stack_service::Rollout, stack_slot::State,
 };
 
-use super::lookup::lacks_agents;
+use super::lookup::{job_label, lacks_agents};
 use super::output::last_lines;
+use super::results::last_run;
 use crate::process::print_line;
 
 /// Number of instances above which a service shows counts instead of the events of its instances.
@@ -36,6 +37,7 @@ pub(super) struct Progress {
 #[derive(Default)]
 struct ServiceProgress {
     is_large: bool,
+    has_announced_run: bool,
     failures: usize,
     last_failure: Option<Instant>,
     outputs: BTreeSet<Vec<String>>,
@@ -54,6 +56,7 @@ impl Progress {
         let mut states = Vec::new();
         for service in &stack.services {
             let progress = self.services.entry(service.name.clone()).or_default();
+            states.extend(progress.announce_run(stack, service));
             states.extend(progress.count(service, now));
             for line in progress.reasons.update(service, now) {
                 let mut starting = service.slots.iter().filter(|slot| slot.state() == State::Starting);
@@ -108,11 +111,32 @@ impl ServiceProgress {
         }
     }
 
+    /// Says once that a deploy of only jobs waits for a run, which may stay in the queue without a limit.
+    fn announce_run(&mut self, stack: &Stack, job: &StackService) -> Option<String> {
+        let has_only_jobs = stack.services.iter().all(|service| service.is_job);
+        if self.has_announced_run || !has_only_jobs || job.rollout() != Rollout::Updating {
+            return None;
+        }
+
+        let run = job.runs.iter().rfind(|run| run.end_time.is_none())?;
+        self.has_announced_run = true;
+        Some(format!(
+            "{}: waiting for the end of run {}; Ctrl-C ends only the waiting, and `mesarch job wait {}` resumes it",
+            job.name,
+            run.number,
+            job_label(stack, &job.name)
+        ))
+    }
+
     /// Returns a line with the counts of a large service, if they have changed.
     fn count(&mut self, service: &StackService, now: Instant) -> Option<String> {
         let StackService { name, ready, desired, updated, .. } = service;
-        self.is_large |= service.slots.len().max(*desired as usize) > INSTANCES_MAX;
-        let line = format!("{name}: {ready} of {desired} ready, {updated} up to date");
+        let (size, line) = match last_run(service).and_then(|run| run.tasks) {
+            Some(counts) if service.is_job => (counts.total, format!("{name}: {counts}")),
+            _ => (*desired, format!("{name}: {ready} of {desired} ready, {updated} up to date")),
+        };
+        self.is_large |= service.slots.len().max(size as usize) > INSTANCES_MAX;
+
         let (last, at) = self.last_count.get_or_insert_with(|| (line.clone(), now));
         if !self.is_large || *last == line || now < *at + INTERVAL {
             return None;
@@ -204,6 +228,20 @@ mod tests {
             let event = StackEvent { r#type: kind.into(), ..Default::default() };
             assert_eq!((0..1000).filter(|_| progress.shows(&event, now)).count(), shown);
         }
+    }
+
+    #[test]
+    fn a_deploy_of_only_jobs_says_once_what_it_waits_for() {
+        let job = StackService {
+            is_job: true,
+            rollout: Rollout::Updating.into(),
+            runs: vec![Default::default()],
+            ..Default::default()
+        };
+        let stack = Stack { services: vec![job.clone()], ..Default::default() };
+        let mut progress = ServiceProgress::default();
+        assert!(progress.announce_run(&stack, &job).unwrap().contains("waiting for the end of run"));
+        assert_eq!(progress.announce_run(&stack, &job), None);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use super::consent::ConsentFlags;
 use super::follower::{Goal, Wait};
 use super::logs::{self, LogFlags};
 use super::lookup::{self, Scope};
-use super::run::{RunFlags, follow_run, warn_of_unread_input};
+use super::run::{FollowOptions, RunFlags, follow_run, warn_of_unread_input};
 use crate::admin_request::Target;
 use crate::commands::completion;
 use crate::exit_status::usage;
@@ -178,7 +178,7 @@ pub(super) async fn run_once(target: &Target, name: &str, flags: RunFlags, wait:
         return print_line(&started);
     }
     eprint(&started);
-    wait.limit(follow_run(&operator, &stack, &job, &reply)).await
+    wait.limit(follow_run(&operator, &stack, &job, &reply, FollowOptions::default())).await
 }
 
 /// Says which data of a service a one-off command shares or lacks.
