@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use crate::{AgentId, Millis, Quantities};
+use crate::{AgentId, Millis, Quantities, Resources};
 
 /// The tasks that a framework wants to launch next.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -25,17 +25,27 @@ pub struct Demand {
     /// Cluster time at which a stack's job was submitted. It orders jobs with equal shares.
     #[n(4)]
     pub submitted: Option<Millis>,
+    /// Maximum number of the tasks on one agent.
+    #[n(10)]
+    pub tasks_per_agent: Option<u32>,
 }
 
 impl Demand {
     /// The demand of a job for one task on any agent.
     pub fn one_task(size: Quantities) -> Self {
-        Self { kind: DemandKind::Job, size, tasks: 1, agents: None, submitted: None }
+        Self { kind: DemandKind::Job, size, tasks: 1, agents: None, submitted: None, tasks_per_agent: None }
     }
 
     /// The size of all tasks together.
     pub fn total(&self) -> Quantities {
         (0..self.tasks).fold(Quantities::default(), |total, _| total.saturating_add(&self.size))
+    }
+
+    /// Number of the tasks that fit into these resources of one agent.
+    pub fn tasks_in(&self, room: &Resources) -> u32 {
+        let allowed = self.tasks_per_agent.unwrap_or(u32::MAX).min(self.tasks);
+        let counts = self.size.iter().filter_map(|(name, amount)| room.size_of(name).0.checked_div(amount.0));
+        counts.map(|count| u32::try_from(count).unwrap_or(u32::MAX)).fold(allowed, u32::min)
     }
 
     /// Returns false if the demand names its agents, and this agent is not among them.

@@ -113,10 +113,11 @@ impl Allocator {
             ..AllocationCycle::default()
         };
 
-        if offers_max > 0 && !self.agents.dirty.is_empty() {
+        if offers_max > 0 && (self.gangs.is_due || !self.agents.dirty.is_empty()) {
             self.sequence += 1;
             let holds = self.serve_holds(&mut cycle);
             self.refresh_order();
+            self.serve_gangs(&mut cycle);
             self.update_exhausted(&mut cycle);
             if self.quotas.has_unmet_guarantee() || self.may_defer() {
                 self.run_all_stages(&mut cycle);

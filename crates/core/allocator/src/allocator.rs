@@ -12,6 +12,7 @@ use crate::{
     agent::Agents,
     client::Clients,
     filter::Filters,
+    gangs::Gangs,
     holds::Holds,
     idle::IDLE_OFFERS_PER_SECOND_MAX,
     index::{AgentIx, ClientIx},
@@ -42,6 +43,7 @@ pub struct Allocator {
     pub(crate) agents: Agents,
     pub(crate) clients: Clients,
     pub(crate) filters: Filters,
+    pub(crate) gangs: Gangs,
     pub(crate) holds: Holds,
     pub(crate) inverse: Inverse,
     pub(crate) offers: OutstandingOffers,
@@ -119,6 +121,7 @@ impl Allocator {
             agents: Agents::default(),
             clients: Clients::default(),
             filters: Filters::default(),
+            gangs: Gangs::default(),
             holds: Holds::default(),
             inverse: Inverse::default(),
             offers: OutstandingOffers::default(),
@@ -341,13 +344,13 @@ impl Allocator {
 
     /// The earliest time at which [`Allocator::plan`] has work.
     pub fn next_plan_wake(&self, now: Millis) -> Option<Millis> {
-        if !self.agents.dirty.is_empty() || !self.clients.renewed.is_empty() {
+        if !self.agents.dirty.is_empty() || !self.clients.renewed.is_empty() || self.gangs.is_due {
             return Some(self.rate_limit.ready_at(now));
         }
 
         let next_tick = self.config.tick(self.round.saturating_add(1));
         let loosened = self.quotas.loosened && !self.agents.withheld_for_quota.is_empty();
-        if !self.agents.waiting.is_empty() || loosened {
+        if !self.agents.waiting.is_empty() || loosened || !self.gangs.clients.is_empty() {
             return Some(next_tick.max(now));
         }
 
@@ -356,7 +359,7 @@ impl Allocator {
     }
 
     /// Returns the offers to propose, at most `offers_max` and as many as the rate limit allows. `now` is
-    /// cluster time.
+    /// cluster time. Only the offers of one gang can exceed these bounds.
     ///
     /// The offers are not recorded as held: see the contract in the crate's documentation.
     pub fn plan(&mut self, now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
@@ -386,6 +389,7 @@ impl Allocator {
         self.agents.dirty.unite(&waiting);
         self.agents.interval += 1;
         self.inverse.end_waits();
+        self.gangs.is_due = !self.gangs.clients.is_empty();
 
         if std::mem::take(&mut self.quotas.loosened) {
             self.agents.dirty.unite(&self.agents.withheld_for_quota);

@@ -298,6 +298,7 @@ impl Allocator {
             self.clients.renewed.set(client.0);
         } else {
             self.end_waiting(client);
+            self.gangs.remove(client);
         }
     }
 

@@ -65,6 +65,8 @@ pub enum Reason {
     OfferedToOther { framework: String },
     /// The framework has a hold on the agent, and waits for tasks to end.
     Gathering,
+    /// The agent has room for a task of a gang, which is offered room for all its tasks or nothing.
+    AwaitsGang,
     /// The hold of another framework takes room on the agent, or a part of the role's limit.
     HeldForOther { framework: String },
     /// The framework has let an offer expire. It comes last until it answers an offer.
@@ -135,6 +137,9 @@ impl fmt::Display for Reason {
                 "framework {framework} has an unanswered offer, which is rescinded when its timeout ends"
             ),
             Self::Gathering => f.write_str("room is held for the framework until enough tasks have ended"),
+            Self::AwaitsGang => {
+                f.write_str("a task fits here, but the gang waits until all its tasks have room and quota")
+            }
             Self::HeldForOther { framework } => {
                 write!(f, "room or quota is held for the waiting framework {framework}")
             }
@@ -379,6 +384,7 @@ impl Allocator {
 
         let next_tick = self.config.tick(self.config.round(now) + 1);
         match self.refusal(client, agent_ix, free_resources, now) {
+            None if self.gangs.clients.has(client.0) => Reason::AwaitsGang,
             None => self.explain_order(client, agent_ix, free_resources, now, next_tick),
             Some(Refusal::Constraint) => self.explain_constraint(view, role),
             Some(refusal) => match self.hold_in_the_way(client, agent_ix, refusal) {
@@ -480,7 +486,8 @@ impl Allocator {
             is_untouched: false,
             given: Vec::new(),
         };
-        let preferred = self.preferred(agent_ix).unwrap_or_else(|| self.clients.wanting.clone());
+        let mut preferred = self.preferred(agent_ix).unwrap_or_else(|| self.clients.wanting.clone());
+        preferred.subtract(&self.gangs.clients);
 
         // Follow the stages of a plan: unmet guarantees, then all roles, then deferred clients.
         if let Some((client, _)) = self.pick_guaranteed(&remainder, Some(&preferred), &cycle) {

@@ -57,14 +57,14 @@ pub struct Waiter {
 pub(crate) struct Holds {
     waiting: BTreeMap<ClientIx, WaitingClient>,
     /// The clients that have a hold.
-    owners: BitSet,
+    pub(crate) owners: BitSet,
     /// The least amounts with which each client has launched a task since the last review.
     launches: BTreeMap<ClientIx, Quantities>,
     /// The waits that the state does not know yet; `None` for those that have ended.
     changed: BTreeMap<(FrameworkId, Role), Option<Wait>>,
     next_review: Millis,
     /// The free resources that belong to holds. Empty unless the holds are booked.
-    gathered: BTreeMap<AgentIx, Resources>,
+    pub(crate) gathered: BTreeMap<AgentIx, Resources>,
 }
 
 #[derive(Debug)]
@@ -90,6 +90,7 @@ impl Allocator {
         let Some(framework_ix) = self.clients.framework(framework) else { return };
         for client in self.clients.of(framework_ix) {
             self.tree.set_demand(self.clients.get(client).leaf, declared);
+            self.set_gang(client, declared, now);
             let Some(demand) = self.demand_of(client, declared) else {
                 self.end_waiting(client);
                 continue;
@@ -324,19 +325,19 @@ fn fits(size: &Quantities, resources: &Resources) -> bool {
 }
 
 /// The resources on which a hold in `role` can rely.
-fn usable(resources: &Resources, role: &Role) -> Resources {
+pub(crate) fn usable(resources: &Resources, role: &Role) -> Resources {
     resources.filter(|resource| resource.is_allocatable_to(role) && !resource.revocable && !resource.shared)
 }
 
 /// Takes up to `size` out of `room`. Reservations come first, because they use quota anyway.
-fn take_up_to(size: &Quantities, room: &Resources) -> Resources {
+pub(crate) fn take_up_to(size: &Quantities, room: &Resources) -> Resources {
     let reserved = room.filter(|resource| resource.reserved_role().is_some()).shrink_to(size);
     let rest = size.saturating_sub(&reserved.quantities());
     reserved.saturating_add(&room.unreserved().shrink_to(&rest))
 }
 
 /// The amounts by which `size` exceeds `limits`. Resources that `limits` does not name are unlimited.
-fn excess(size: &Quantities, limits: &Quantities) -> Quantities {
+pub(crate) fn excess(size: &Quantities, limits: &Quantities) -> Quantities {
     let mut excess = Quantities::default();
     for (name, limit) in limits.iter() {
         if size.get(name) > limit {

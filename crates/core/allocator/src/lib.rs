@@ -65,6 +65,7 @@
 //!   it gives the resources back to the silent framework, whose share is the lowest.
 //! - **Room is gathered for a framework that waits because of its size** (see `holds.rs`). In Mesos, small
 //!   tasks can starve it.
+//! - **A gang is offered room for all its tasks or nothing** (see `gangs.rs`). Mesos has no gangs.
 //! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages
 //!   contribute to one offer, it counts as one allocation, not two.
 //! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets
@@ -88,6 +89,7 @@ mod drf;
 mod eligibility;
 mod explain;
 mod filter;
+mod gangs;
 mod hash;
 mod holds;
 mod idle;

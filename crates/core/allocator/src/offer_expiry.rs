@@ -41,11 +41,11 @@ pub struct IssuedOffer<'a> {
 }
 
 #[derive(Clone, Debug)]
-struct OutstandingOffer {
-    id: OfferId,
+pub(crate) struct OutstandingOffer {
+    pub(crate) id: OfferId,
     client: ClientIx,
-    agent_ix: AgentIx,
-    resources: Resources,
+    pub(crate) agent_ix: AgentIx,
+    pub(crate) resources: Resources,
     deadline: Millis,
     /// Sequence number at which the offer was made.
     sequence: u64,
@@ -101,7 +101,7 @@ impl OutstandingOffers {
         }
     }
 
-    fn remove(&mut self, id: &OfferId) {
+    pub(crate) fn remove(&mut self, id: &OfferId) {
         let Some(agent_ix) = self.agent_of.remove(id) else { return };
         let Some(agent) = self.by_agent.get_mut(&agent_ix) else { return };
         agent.offers.retain(|offer| offer.id != *id);
@@ -118,7 +118,7 @@ impl OutstandingOffers {
         }
     }
 
-    fn of_agent(&self, agent_ix: AgentIx) -> Vec<OutstandingOffer> {
+    pub(crate) fn of_agent(&self, agent_ix: AgentIx) -> Vec<OutstandingOffer> {
         self.by_agent.get(&agent_ix).map(|agent| agent.offers.clone()).unwrap_or_default()
     }
 }
@@ -129,6 +129,7 @@ impl Allocator {
     pub fn offer_issued(&mut self, offer: IssuedOffer<'_>, now: Millis) {
         let Some((client, agent_ix)) = self.pair(offer.framework, offer.role, offer.agent) else { return };
         self.note_offer(client, agent_ix, offer.resources);
+        self.gangs.offer_issued(offer.id, client);
 
         let Some(timeout) = self.config.offer_timeout else { return };
         let deadline = now.saturating_add(timeout);
@@ -152,12 +153,14 @@ impl Allocator {
     /// Ends the timeout of an offer. Call this before its resources are given back.
     pub fn offer_ended(&mut self, offer: &OfferId) {
         self.offers.remove(offer);
+        self.gangs.offer_ended(offer);
     }
 
     /// The earliest time at which [`Allocator::expire_offers`] has work.
     pub fn next_expiry_wake(&self) -> Option<Millis> {
         let (first, _) = self.offers.checks.first()?;
         let first = self.offers.check_all_at.map_or(*first, |all| all.min(*first));
+        let first = self.gangs.next_offer_check().map_or(first, |check| check.min(first));
         Some(first.max(self.offers.next_batch))
     }
 
@@ -195,7 +198,8 @@ impl Allocator {
             self.reclaim(agents, newest, now.saturating_add(timeout));
         }
 
-        expired.into_iter().map(|offer| offer.id).collect()
+        let for_gang = self.expire_for_gang(timeout, &expired);
+        expired.into_iter().chain(for_gang).map(|offer| offer.id).collect()
     }
 
     /// Checks a batch of the agents that are due, and returns their expired offers.
@@ -343,7 +347,7 @@ impl Allocator {
     }
 
     /// Releases the quota of offers (`sign` −1), or takes it again (1).
-    fn book_in_quota(&mut self, offers: &[OutstandingOffer], sign: i64) {
+    pub(crate) fn book_in_quota(&mut self, offers: &[OutstandingOffer], sign: i64) {
         if self.quotas.is_empty() {
             return;
         }

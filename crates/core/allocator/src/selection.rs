@@ -55,7 +55,8 @@ impl Allocator {
         let blocked = &self.agents.slots[remainder.agent_ix].blocked;
         let serve = |node: NodeIx, quota: QuotaIx| {
             self.tree.first(node, &ranking, &mut |client: ClientIx| {
-                if blocked.has(client.0) || group.is_some_and(|group| !group.has(client.0)) {
+                let is_excluded = blocked.has(client.0) || self.gangs.clients.has(client.0);
+                if is_excluded || group.is_some_and(|group| !group.has(client.0)) {
                     return None;
                 }
                 Some((
@@ -200,6 +201,7 @@ impl Allocator {
     fn update_candidates(&mut self, agent_ix: AgentIx, traits: &ResourceTraits, cycle: &mut AllocationCycle) {
         let candidates = &mut cycle.candidates;
         candidates.assign_difference(&self.clients.wanting, &self.agents.slots[agent_ix].blocked);
+        candidates.subtract(&self.gangs.clients);
         if traits.all_revocable {
             candidates.intersect(&self.clients.accept_revocable);
         }

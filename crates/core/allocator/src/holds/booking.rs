@@ -65,7 +65,7 @@ impl Allocator {
     }
 
     /// The free resources of an agent that a role can use beside the booked holds.
-    pub(super) fn free_for(&self, role: &Role, agent_ix: AgentIx) -> Resources {
+    pub(crate) fn free_for(&self, role: &Role, agent_ix: AgentIx) -> Resources {
         let free = usable(&self.agents.slots[agent_ix].free_resources(), role);
         match self.holds.gathered.get(&agent_ix) {
             Some(gathered) => free.saturating_sub(gathered),
@@ -79,10 +79,10 @@ impl Allocator {
         places.filter_map(|agent| self.agents.find(agent)).collect()
     }
 
-    /// Plans an offer for a hold of one task. Returns false if the task fits nowhere.
+    /// Plans the offers for a hold. Returns false if its demand does not fit.
     fn offer_hold(&mut self, client: ClientIx, cycle: &mut AllocationCycle) -> bool {
         if self.holds.waiting[&client].demand.tasks > 1 {
-            return false;
+            return self.offer_gang(client, cycle);
         }
 
         // Another agent may have room sooner. In the later stages, the hold would count against its owner.

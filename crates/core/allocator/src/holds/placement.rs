@@ -118,7 +118,7 @@ impl Allocator {
 
         let mut obstacle = None;
         let mut candidates = Vec::new();
-        while candidates.len() < demand.tasks as usize && fits(&demand.size, &room) {
+        for _ in 0..demand.tasks_in(&room) {
             // A client that has declined this much does not wait because of its size.
             let place = take_up_to(&demand.size, &room);
             if blocked_until(agent, &self.clients, client, &place, self.now).is_some() {

@@ -62,7 +62,7 @@ impl Allocator {
     }
 
     /// Compares two clients in the policy's order, for no particular agent.
-    pub(super) fn compare_clients(&self, left: ClientIx, right: ClientIx) -> Ordering {
+    pub(crate) fn compare_clients(&self, left: ClientIx, right: ClientIx) -> Ordering {
         let ranking = AgentRanking {
             ranker: RankContext { policies: &self.config.policies, kinds: &self.kinds },
             agent: None,
@@ -198,7 +198,7 @@ impl Allocator {
 
     /// Returns true if the role's guarantee names a resource of the demand, and has room for each that it
     /// names.
-    pub(super) fn guarantee_covers(&self, client: ClientIx, demand: &Demand) -> bool {
+    pub(crate) fn guarantee_covers(&self, client: ClientIx, demand: &Demand) -> bool {
         let Some(quota_ix) = self.clients.get(client).quota else { return false };
         let quota = &self.quotas.get(quota_ix).quota;
         let unused = quota.guarantees().saturating_sub(&self.consumed(quota.role()).unwrap_or_default());

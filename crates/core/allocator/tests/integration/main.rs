@@ -3,6 +3,7 @@
 
 mod explain;
 mod fairness;
+mod gangs;
 mod holds;
 mod hung_frameworks;
 mod laws;

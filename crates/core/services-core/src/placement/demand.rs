@@ -68,6 +68,7 @@ impl LongestWait {
             kind: order.kind,
             size,
             tasks: 1,
+            tasks_per_agent: None,
             agents: Some(ids.into_iter().cloned().collect()),
             submitted: run.map(|run| run.started),
         };

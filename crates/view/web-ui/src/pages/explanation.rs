@@ -167,6 +167,12 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
             "Other frameworks come first",
             "They have a smaller share or a higher priority.",
         ),
+        Reason::AwaitsGang => fixed(
+            30,
+            Blocks,
+            "Only a part of the gang fits",
+            "It gets offers when all its tasks have room and quota.",
+        ),
         Reason::Gathering => fixed(
             30,
             Blocks,
