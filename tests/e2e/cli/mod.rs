@@ -4,6 +4,7 @@ mod agent_settings;
 mod batch_jobs;
 mod daily_work;
 pub(crate) mod dev;
+mod gangs;
 mod interactive;
 mod logs;
 mod no_fault_injection;

@@ -16,7 +16,11 @@ use crate::{
     context::{Context, Inputs, Pull, ServiceView},
     job,
     orders::{ACTIONS_MAX, Orders, empty_step},
-    placement::{demand::service_with_hold, place, supply::Supply},
+    placement::{
+        demand::{service_with_gang, service_with_hold},
+        place,
+        supply::Supply,
+    },
     rollout, survey, transition,
     unknown::replaced_tasks,
     wakeup::Wakeup,
@@ -63,8 +67,8 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
         stack.current_spec(name).is_some_and(|spec| spec.placement.constraints.is_empty())
     });
 
-    // The room that a hold has gathered must not go to smaller slots of the stack.
-    if let Some(held) = service_with_hold(state, stack) {
+    // The room for a hold or a gang must not go to smaller slots of the stack.
+    if let Some(held) = service_with_hold(state, stack).or_else(|| service_with_gang(state, stack)) {
         names.sort_by_key(|name| name.as_str() != held);
     }
 

@@ -40,11 +40,13 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         is_discoverable,
     } = spec;
 
+    // `compile` adds the last port of a gang.
+    let declared_ports = template.ports.len().saturating_sub(usize::from(spec.is_gang()));
     let minimal = pb::Service {
         name: name.to_owned(),
         is_global: *is_global,
         replicas: *replicas,
-        ports: ports(&template.ports, published, published_addresses),
+        ports: ports(&template.ports[..declared_ports], published, published_addresses),
         job: job.as_ref().map(|_| pb::Job::default()),
         ..of_template(template, job.is_some(), role)
     };
@@ -219,6 +221,7 @@ fn job_of(job: &JobSpec, defaults: &JobSpec) -> pb::Job {
         max_attempts,
         max_concurrent,
         retry_unreachable,
+        is_gang,
     } = job;
     let overlap = match overlap {
         Overlap::Skip => pb::job::Overlap::Skip,
@@ -234,5 +237,6 @@ fn job_of(job: &JobSpec, defaults: &JobSpec) -> pb::Job {
         max_attempts: non_default(*max_attempts, defaults.max_attempts),
         max_concurrent: non_default(*max_concurrent, defaults.max_concurrent),
         retry_unreachable: non_default(*retry_unreachable, defaults.retry_unreachable),
+        gang: *is_gang,
     }
 }

@@ -10,7 +10,7 @@ use std::{
 
 use mesarch_mesos_api::{
     convert::{ResourceForm, constraints_from_v1, requested_resources_from_v1, resource_to_v1},
-    privileges::needs_user_namespace,
+    privileges::{needs_user_namespace, uses_agent_network},
 };
 use mesarch_proto::{
     fields,
@@ -27,8 +27,8 @@ use mesarch_proto::{
 use mesarch_state::{
     command::FrameworkSpec,
     model::stack::{
-        Condition, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, PortRange, REPLICAS_MAX,
-        RUN_TASKS_MAX, RestartPolicy, ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
+        Condition, GANG_TASKS_MAX, JobSpec, Overlap, PRINCIPAL_PREFIX, Placement, Port, PortRange,
+        REPLICAS_MAX, RUN_TASKS_MAX, RestartPolicy, ServiceLink, ServiceSpec, Stack, Template, UpdatePolicy,
     },
 };
 use mesarch_types::{
@@ -585,6 +585,9 @@ impl Compiler<'_> {
         self.at_most("x-mesarch.max_concurrent", max_concurrent as usize, REPLICAS_MAX as usize);
         let has_effect = job.max_concurrent.is_none() || !self.service.is_global;
         self.require(has_effect, "x-mesarch.max_concurrent", "is not possible in a global mode");
+        if job.gang {
+            self.check_gang(job);
+        }
 
         JobSpec {
             schedule,
@@ -606,7 +609,30 @@ impl Compiler<'_> {
             max_attempts: job.max_attempts.unwrap_or(1),
             max_concurrent,
             retry_unreachable: job.retry_unreachable.unwrap_or(true),
+            is_gang: job.gang,
         }
+    }
+
+    fn check_gang(&mut self, job: &pb::Job) {
+        let service = self.service;
+        let tasks = service.replicas.unwrap_or_default();
+        self.require(
+            tasks <= GANG_TASKS_MAX,
+            "deploy.replicas",
+            format_args!("a gang has at most {GANG_TASKS_MAX} tasks, and not {tasks}"),
+        );
+        self.require(!service.is_global, "x-mesarch.gang", "is not possible in a global mode");
+        self.require(
+            job.max_concurrent.is_none(),
+            "x-mesarch.max_concurrent",
+            "is not possible in a gang, whose tasks all run at once",
+        );
+        // Changing the network here would bypass the check of permissions, which comes first.
+        self.require(
+            service.task.as_ref().is_none_or(uses_agent_network),
+            "network_mode",
+            "must be `host`, because the tasks of a gang talk over the agents' network",
+        );
     }
 
     fn template(&mut self, prepare: impl FnOnce(&str, &mut TaskInfo) -> Result<(), String>) -> Template {
@@ -626,7 +652,11 @@ impl Compiler<'_> {
         self.at_most("entrypoint_words", self.service.entrypoint_words as usize, words);
 
         let exposed_ports = self.exposed_ports();
-        let ports = self.ports(&exposed_ports);
+        let mut ports = self.ports(&exposed_ports);
+        // All tasks of a gang get a port, so that they have the same size.
+        if self.service.job.as_ref().is_some_and(|job| job.gang) {
+            ports.push(Port::default());
+        }
         let resources = self.resources(&mut task);
         self.complete_check(&mut task, &ports, image_bytes > 0);
         if let Err(error) = prepare(&self.service.name, &mut task) {

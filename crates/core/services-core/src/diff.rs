@@ -117,6 +117,7 @@ impl Fields {
             fields.show("max_attempts", job.max_attempts);
             fields.show("max_concurrent", job.max_concurrent);
             fields.show("retry_unreachable", job.retry_unreachable);
+            fields.show("gang", job.is_gang);
         }
         fields
     }

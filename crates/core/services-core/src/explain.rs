@@ -19,7 +19,7 @@ use crate::{
         resources::{could_fit, free_quota, free_resources, is_large_enough, lacking_port},
     },
     context::{Context, Inputs, ServiceView, Target},
-    data, job, replacement,
+    data, gang, job, replacement,
     unknown::{self, Conflict},
 };
 
@@ -111,6 +111,9 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
 
     let agents = || filter::eligible(view, target, &Planned::new()).ok();
     let text = match reason {
+        WaitReason::GangTooLarge | WaitReason::Resources | WaitReason::Quota if target.spec.is_gang() => {
+            agents().and_then(|agents| gang_size(view, target, reason, agents))
+        }
         WaitReason::Constraints => absent_match(view, target).or_else(|| constraints(view, target)),
         WaitReason::Unreachable => unheard_agent(view, target)
             .or_else(|| absent_data(view, target))
@@ -425,6 +428,54 @@ fn quota(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         label(name),
         stack.role.top_level(),
         amount(name, free.get(name)),
+    ))
+}
+
+fn gang_size(
+    view: &ServiceView<'_>,
+    target: Target<'_>,
+    reason: WaitReason,
+    agents: Vec<&Agent>,
+) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let demand = gang::demand(view, view.service.gang(target.id.run)?, target);
+    let agents = gang::narrow_to_new_volume(view, target, &demand, agents);
+    let tasks = demand.tasks;
+    let count = agent_count(&agents);
+    if reason == WaitReason::Resources {
+        let room = gang::room(view, &demand, &agents).min(tasks);
+        return Some(format!(
+            "the gang starts when all {tasks} tasks have room, and {room} would fit ({count})"
+        ));
+    }
+
+    let capacity = gang::capacity(view, &demand, &agents);
+    if capacity < tasks {
+        return Some(format!(
+            "the gang can never fit: even without other work, {capacity} of its {tasks} tasks with {} have room \
+             ({count}); use fewer or smaller tasks, or add agents",
+            demand.size
+        ));
+    }
+
+    let total = demand.total();
+    let team = stack.role.top_level();
+    if let Some((name, limit)) = gang::exceeded(&total, &gang::limits(view)) {
+        return Some(format!(
+            "the gang can never fit: it needs {} {}, and the limit of {team} is {}; use fewer or smaller tasks, \
+             or raise the quota",
+            amount(&name, total.get(&name)),
+            label(&name),
+            amount(&name, limit),
+        ));
+    }
+
+    let (name, free) = gang::exceeded(&total, &free_quota(state, &stack.role))?;
+    Some(format!(
+        "quota: the gang needs {} {}, and {team} has {} left",
+        amount(&name, total.get(&name)),
+        label(&name),
+        amount(&name, free),
     ))
 }
 

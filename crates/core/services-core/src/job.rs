@@ -238,7 +238,9 @@ fn failure_of(view: &ServiceView<'_>, run: &Run) -> String {
     };
 
     let host = view.context.state.host_of(&result.agent);
-    if tasks.total > 1 {
+    if tasks.is_gang {
+        format!("rank {index} on {host} has stopped the gang: {}", result.message)
+    } else if tasks.total > 1 {
         let unfinished = match tasks.unfinished() {
             0 => String::new(),
             count => format!(" and {count} have no result"),

@@ -30,6 +30,7 @@
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
+//! | gangs | `gang.rs` | How much room does a gang need, and can it ever fit? |
 //! | images | `tags.rs`, `present_images.rs` | Which images are pulled again, and which must stay? |
 //! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
 //! | reasons | `explain.rs` | Why does a slot wait? |
@@ -37,7 +38,7 @@
 //! | 1. transition | `rollout.rs`, `job.rs`, `transition.rs` | Does a rollout, run or slot begin or end? |
 //! | 2. classify | `spread.rs`, `classify.rs` | What does each slot need? |
 //! | 3. budget | `budget.rs` | Which starts and stops keep the service available? |
-//! | 4. place | `placement/score.rs`, `placement/supply.rs`, `placement/mod.rs` | Which agent is the best? |
+//! | 4. place | `placement/score.rs`, `placement/supply.rs`, `placement/gangs.rs`, `placement/mod.rs` | Which agent is the best? |
 //! | 5. survey | `survey.rs` | Which volumes must the agents look for? |
 //! | 6. wake up | `wakeup.rs` | When is the next decision due? |
 //! | callers | `decision.rs`, `simulation.rs`, `plan.rs` | What is the next step, and what follows it? |
@@ -70,6 +71,7 @@ mod definition;
 mod diff;
 mod discovery;
 mod explain;
+mod gang;
 mod job;
 mod mounts;
 mod open_ports;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesarch_state::{
     command::{PlaceChange, ServiceAction, StepStack},
-    model::stack::{SlotId, Stack, StopReason, WaitReason},
+    model::stack::{GANG_TASKS_MAX, SlotId, Stack, StopReason, WaitReason},
 };
 
 use crate::context::{Member, Target};
@@ -15,6 +15,7 @@ pub(crate) const ACTIONS_MAX: usize = 500;
 
 /// Maximum number of launches in one step.
 pub(crate) const LAUNCHES_MAX: usize = 100;
+const _: () = assert!(LAUNCHES_MAX >= GANG_TASKS_MAX as usize, "one step launches a gang");
 
 /// The things that the slots of a service do in this step.
 #[derive(Default)]

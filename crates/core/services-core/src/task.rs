@@ -21,6 +21,14 @@ use crate::{
     template::{checked_exposed_ports, has_own_network, is_memory_limited, template_task, uses_service_dns},
 };
 
+/// The addresses at which the tasks of a gang find each other.
+pub(crate) struct Rendezvous<'a> {
+    /// The address of each rank's agent.
+    pub(crate) hosts: Vec<&'a str>,
+    /// The port of rank 0.
+    pub(crate) port: u16,
+}
+
 /// Encodes the overlay of the launch at this position in its step. Merging appends to lists, and replaces
 /// other fields.
 pub(crate) fn overlay(
@@ -28,6 +36,7 @@ pub(crate) fn overlay(
     spec: &ServiceSpec,
     launch: &InstanceLaunch,
     position: u8,
+    gang: Option<&Rendezvous<'_>>,
 ) -> Vec<u8> {
     let stack = context.stack;
     let template = &spec.template;
@@ -60,7 +69,7 @@ pub(crate) fn overlay(
         agent_id: agent_id(&launch.agent),
         resources: resources_to_v1(&launch.resources, ResourceForm::New),
         command: Some(CommandInfo {
-            environment: Some(environment(context, spec, launch)),
+            environment: Some(environment(context, spec, launch, gang)),
             ..CommandInfo::default()
         }),
         health_check: base.health_check.map(|check| health_check(&check, &ports, is_mapped)),
@@ -178,7 +187,12 @@ fn data_volumes(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaun
     volumes
 }
 
-fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunch) -> Environment {
+fn environment(
+    context: &Context<'_>,
+    spec: &ServiceSpec,
+    launch: &InstanceLaunch,
+    gang: Option<&Rendezvous<'_>>,
+) -> Environment {
     let mut variables = vec![
         variable("MESARCH_SLOT", launch.slot.shown_number().to_string()),
         variable("MESARCH_REVISION", launch.revision.to_string()),
@@ -186,6 +200,15 @@ fn environment(context: &Context<'_>, spec: &ServiceSpec, launch: &InstanceLaunc
     ];
     if spec.job.is_some() {
         variables.push(variable("MESARCH_TASK_INDEX", (launch.slot.number - 1).to_string()));
+    }
+    if let Some(Rendezvous { hosts, port }) = gang {
+        variables.extend([
+            variable("MESARCH_GANG_RANK", launch.slot.index().to_string()),
+            variable("MESARCH_GANG_SIZE", hosts.len().to_string()),
+            variable("MESARCH_GANG_HOSTS", hosts.join(",")),
+            variable("MESARCH_GANG_ADDRESS", hosts[0].to_owned()),
+            variable("MESARCH_GANG_PORT", port.to_string()),
+        ]);
     }
 
     // The number in a name is the position in the file, so it stays when another port opens on the agent.

@@ -157,7 +157,7 @@ fn finish_job(field: &Field, draft: &mut Draft) {
 /// Passes on the restart policy of the file. The masters decide whether the service can complete.
 fn finish_service(field: &Field, draft: &mut Draft) {
     field.get("x-mesarch.timeout").refuse(format!("only a job has a timeout; {JOB_ADVICE}"));
-    for path in ["x-mesarch.max_concurrent", "x-mesarch.retry_unreachable"] {
+    for path in ["x-mesarch.gang", "x-mesarch.max_concurrent", "x-mesarch.retry_unreachable"] {
         field.get(path).refuse(format!("only a job has this field; {JOB_ADVICE}"));
     }
     if draft.service.replicas.is_some_and(|replicas| replicas > REPLICAS_MAX) {

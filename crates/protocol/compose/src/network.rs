@@ -125,6 +125,13 @@ pub(crate) fn attachments(field: &Field, draft: &mut Draft) {
     }
 }
 
+/// Puts the containers of a gang on the agent's network, unless the file names another one.
+pub(crate) fn default_for_gang(draft: &mut Draft) {
+    if draft.job.gang && draft.runtime == Runtime::Docker {
+        draft.docker.network.get_or_insert(Network::Host.into());
+    }
+}
+
 /// Gives a service the names of its external networks.
 pub(crate) fn join(draft: &mut Draft, external: &ExternalNetworks) {
     if draft.network_keys.is_empty() && draft.docker.network.is_none() {

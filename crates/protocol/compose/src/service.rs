@@ -175,6 +175,7 @@ const EXTENSION: &[Row] = &[
     Row::read("discovery", |field, draft| draft.service.is_discoverable = field.is_true()),
     Row::read("ephemeral", |field, draft| draft.service.is_ephemeral = field.is_true()),
     Row::read("fetch", |field, draft| draft.urls = field.texts()),
+    Row::read("gang", |field, draft| draft.job.gang = field.is_true()),
     Row::read("max_concurrent", |field, draft| {
         draft.job.max_concurrent = field.number(1..=deploy::REPLICAS_MAX);
     }),
@@ -204,6 +205,7 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
     let field = fields.field.clone();
     let runtime = draft.runtime;
     draft.service.update.get_or_insert_default();
+    network::default_for_gang(&mut draft);
     ports::finish(&field, &mut draft);
     network::finish(&mut draft.service);
     deploy::finish(&field, &mut draft);

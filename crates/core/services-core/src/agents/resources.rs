@@ -37,6 +37,11 @@ pub(crate) fn free_resources(agent: &Agent, role: &Role) -> Resources {
     usable(&Resources::sum(agent.ledger.offered().values().chain([agent.available()])), role)
 }
 
+/// The resources that a role could get of an empty agent.
+pub(crate) fn total_resources(agent: &Agent, role: &Role) -> Resources {
+    if role.is_preemptible() { usable(&agent.lendable(), role) } else { usable(&agent.total(), role) }
+}
+
 /// The rest of each limit of a role's quota. Offers do not count, because they end soon.
 pub(crate) fn free_quota(state: &State, role: &Role) -> Quantities {
     if role.is_preemptible() {
@@ -70,11 +75,7 @@ pub(crate) fn could_fit(view: &ServiceView<'_>, target: Target<'_>, agent: &Agen
 pub(crate) fn is_large_enough(view: &ServiceView<'_>, target: Target<'_>, agent: &Agent) -> bool {
     let stack = view.context.stack;
     let template = &target.spec.template;
-    let total = if stack.role.is_preemptible() {
-        usable(&agent.lendable(), &stack.role)
-    } else {
-        usable(&agent.total(), &stack.role)
-    };
+    let total = total_resources(agent, &stack.role);
     allocate(0, agent, template, &Held::default(), &total).is_ok()
 }
 

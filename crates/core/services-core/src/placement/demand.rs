@@ -16,20 +16,29 @@ use crate::{
 };
 
 /// Maximum number of agents that a demand names. A hold uses none of the others.
-const AGENTS_MAX: usize = 200;
+pub(super) const AGENTS_MAX: usize = 200;
 
 /// The slot with the smallest value is chosen.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SlotOrder {
     kind: DemandKind,
+    turn: Turn,
     /// False for the slot that the stack has declared. It stays first although `since` restarts with each new
     /// reason for its wait.
     is_new: bool,
     since: Millis,
 }
 
+/// The order of jobs. A stack that declares a gang gets no other offers, so a gang without room comes last.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Turn {
+    GangWithRoom,
+    Slot,
+    GangWithoutRoom,
+}
+
 /// The first of the slots that have asked for offers in this decision.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct LongestWait(Option<(SlotOrder, SlotDemand)>);
 
 impl LongestWait {
@@ -39,6 +48,7 @@ impl LongestWait {
         let known = declared(view.context.state, view.context.stack);
         let order = SlotOrder {
             kind: kind_of(view, target),
+            turn: Turn::Slot,
             is_new: known.is_none_or(|known| known.service != view.name || known.slot != target.id),
             since: target.slot.wait.map_or(Millis::FOREVER, |(_, since)| since),
         };
@@ -75,6 +85,19 @@ impl LongestWait {
         self.0 = Some((order, SlotDemand { service: view.name.to_owned(), slot: target.id, demand }));
     }
 
+    /// Considers a gang. The oldest one comes first.
+    pub(super) fn consider_gang(&mut self, gang: SlotDemand, has_room: bool) {
+        let order = SlotOrder {
+            kind: DemandKind::Job,
+            turn: if has_room { Turn::GangWithRoom } else { Turn::GangWithoutRoom },
+            is_new: false,
+            since: gang.demand.submitted.unwrap_or_default(),
+        };
+        if self.0.as_ref().is_none_or(|(first, _)| order < *first) {
+            self.0 = Some((order, gang));
+        }
+    }
+
     pub(super) fn demand(&self) -> Option<&SlotDemand> {
         self.0.as_ref().map(|(_, demand)| demand)
     }
@@ -83,6 +106,12 @@ impl LongestWait {
 /// The demand that the stack has declared in an earlier step.
 pub(super) fn declared<'a>(state: &'a State, stack: &Stack) -> Option<&'a SlotDemand> {
     state.framework(&stack.framework)?.demand.as_deref()
+}
+
+/// The job whose gang the stack has declared.
+pub(crate) fn service_with_gang<'a>(state: &'a State, stack: &Stack) -> Option<&'a str> {
+    let slot = declared(state, stack)?;
+    if slot.demand.tasks > 1 { Some(slot.service.as_str()) } else { None }
 }
 
 /// The service for which the stack has a hold.

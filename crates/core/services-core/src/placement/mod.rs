@@ -6,6 +6,7 @@
 //! suitable one is taken.
 
 pub(crate) mod demand;
+mod gangs;
 mod score;
 pub(crate) mod supply;
 
@@ -103,6 +104,7 @@ pub(crate) fn place<'a>(
     step.places.extend(orders.places.drain(..).take(room));
 
     let mut requests = std::mem::take(&mut orders.requests);
+    gangs::place(view, &mut requests, orders, supply, step);
     if requests.is_empty() {
         return;
     }
@@ -167,7 +169,7 @@ fn carry_out(
         return;
     };
     let Some(predecessor) = request.predecessor else {
-        step.launches.push(launch(view, request, agent, allocation, step.launches.len()));
+        step.launches.push(launch(view, request, agent, allocation, step.launches.len(), None));
         return;
     };
 
@@ -232,12 +234,10 @@ fn choose<'a>(
     }
 
     let target = request.target;
-    let template = &target.spec.template;
     check_other_writers(view, request)?;
     let mut agents = candidates(view, request, chosen, supply)?;
 
-    let port_count = template.ports.len() + checked_exposed_ports(template).len();
-    let task_bytes = template.task_bytes() + TASK_OVERHEAD_BYTES + port_count * PORT_OVERHEAD_BYTES;
+    let task_bytes = task_bytes(target.spec);
     supply.free_task_bytes = supply.free_task_bytes.checked_sub(task_bytes).ok_or(WaitReason::TeamShare)?;
 
     let takes_any = takes_any_offer(view, request);
@@ -276,6 +276,13 @@ fn choose<'a>(
         supply.expect(best.agent, best.lacking);
     }
     Ok(Choice { agent: best.agent, allocation: None })
+}
+
+/// Upper estimate of what a task counts in its team's share, in bytes.
+fn task_bytes(spec: &ServiceSpec) -> usize {
+    let template = &spec.template;
+    let port_count = template.ports.len() + checked_exposed_ports(template).len();
+    template.task_bytes() + TASK_OVERHEAD_BYTES + port_count * PORT_OVERHEAD_BYTES
 }
 
 /// Fails if a task outside of a slot may still write its data, or has written other data.
@@ -440,7 +447,8 @@ fn takes_any_offer(view: &ServiceView<'_>, request: Request<'_>) -> bool {
 }
 
 fn is_best_offer_overdue(view: &ServiceView<'_>, slot: &Slot) -> bool {
-    demand::would_lose_hold(view) || best_offer_deadline(slot).is_some_and(|deadline| view.context.is_due(deadline))
+    demand::would_lose_hold(view)
+        || best_offer_deadline(slot).is_some_and(|deadline| view.context.is_due(deadline))
 }
 
 /// The cluster time until which a slot accepts only an offer of its best agent.
@@ -455,6 +463,7 @@ fn launch(
     agent: &Agent,
     allocation: Allocation,
     position: usize,
+    gang: Option<&task::Rendezvous<'_>>,
 ) -> InstanceLaunch {
     let target = request.target;
     let mut launch = InstanceLaunch {
@@ -469,7 +478,7 @@ fn launch(
     };
 
     let position = u8::try_from(position).expect("a step has at most 100 launches");
-    launch.overlay = task::overlay(view.context, target.spec, &launch, position).into();
+    launch.overlay = task::overlay(view.context, target.spec, &launch, position, gang).into();
     launch
 }
 

@@ -37,6 +37,7 @@ const SIZES_MAX: usize = 16;
 const DECLINES_MAX: usize = 1000;
 
 /// The part of the cluster that the earlier choices of a decision have left.
+#[derive(Clone)]
 pub(crate) struct Supply<'a> {
     state: &'a State,
     stack: &'a Stack,
@@ -235,7 +236,10 @@ impl<'a> Supply<'a> {
 
         let needs_offers = !self.hosts.is_empty();
         let demand = self.longest_wait.demand();
+        // A gang declines the rest of its offers if one is missing, and then needs the same ones again.
+        let has_gang_declined = !step.declines.is_empty() && demand.is_some_and(|slot| slot.demand.tasks > 1);
         let is_new_demand = self.stack.demand != Some(self.key)
+            || has_gang_declined
             || declared(self.state, self.stack) != demand
             || !used.is_empty();
         step.offers = if needs_offers && is_new_demand {

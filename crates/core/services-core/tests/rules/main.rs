@@ -12,6 +12,7 @@ mod consent;
 mod data;
 mod definitions;
 mod demand;
+mod gangs;
 mod health;
 mod images;
 mod jobs;

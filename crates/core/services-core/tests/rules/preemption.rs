@@ -126,6 +126,24 @@ fn a_victim_that_reaches_its_time_limit_while_it_stops_uses_no_attempt() {
 }
 
 #[test]
+fn a_gang_uses_no_attempt_if_its_tasks_crash_before_the_victim_has_ended() {
+    let mut cluster = Cluster::new(1);
+    let gang = pb::Job { gang: true, ..pb::Job::default() };
+    borrow(&mut cluster, SHOP, pb::Service { job: Some(gang), ..batch(4) });
+    cluster.run(1);
+
+    create(&mut cluster, "rival", &[service("web", "v1", 1)]);
+    for task in cluster.tasks("work").iter().filter(|task| !task.is_victim()) {
+        cluster.report(task, TaskState::Failed, None);
+    }
+    end_victims(&mut cluster);
+    assert!(cluster.run(60).is_empty());
+
+    cluster.add_agent();
+    assert_eq!(cluster.run(0).len(), 4);
+}
+
+#[test]
 fn the_rollout_of_a_borrower_that_fits_on_no_agent_fails() {
     let mut cluster = Cluster::new(0);
     cluster.add_agent_with("cpus:0.5;cpus(shop):4;mem:4096");

@@ -71,6 +71,7 @@ impl ApplyContext<'_> {
             task.preemption = Some(Arc::clone(message));
             task.kill.get_or_insert(Kill { policy: None, is_only_preemption: true });
         });
+        self.stop_gang_of_victim(key);
         self.follow_preemption(key);
 
         if self.is_attached(&agent) {

@@ -103,6 +103,7 @@ const CASES: &str = "
     x-mesarch.discovery: true => is_discoverable: true
     x-mesarch.ephemeral: true => is_ephemeral: true
     x-mesarch.fetch: ['http://h/a'] => value: http://h/a
+    x-mesarch.gang: true in x-mesarch: { schedule: s, @ } => gang: true
     x-mesarch.max_concurrent: 7 in x-mesarch: { schedule: s, @ } => max_concurrent: 7
     x-mesarch.overlap: allow in x-mesarch: { schedule: s, @ } => overlap: Allow
     x-mesarch.replace_after: 7s => replace_after_ms: 7000

@@ -61,6 +61,7 @@ impl Draft<'_> {
             max_attempts,
             max_concurrent,
             retry_unreachable,
+            gang,
         } = job;
         self.set("x-mesarch.schedule", non_empty(schedule));
         self.set("x-mesarch.time_zone", non_empty(time_zone));
@@ -69,6 +70,7 @@ impl Draft<'_> {
         self.set("x-mesarch.timeout", timeout_ms.map(duration));
         self.set("x-mesarch.max_concurrent", max_concurrent);
         self.set("x-mesarch.retry_unreachable", retry_unreachable);
+        self.set("x-mesarch.gang", gang.then_some(true));
         self.set("deploy.restart_policy.max_attempts", max_attempts);
     }
 

@@ -96,6 +96,13 @@ fn a_service_gets_all_its_names_except_templates() {
 }
 
 #[test]
+fn the_containers_of_a_gang_use_the_network_of_the_agent() {
+    let file = read("a: { image: i, deploy: { mode: replicated-job }, x-mesarch: { gang: true } }", "");
+    let task = file.definition.services[0].task.clone().unwrap();
+    assert_eq!(task.container.unwrap().docker.unwrap().network().as_str_name(), "HOST");
+}
+
+#[test]
 fn only_attempts_that_the_file_asks_for_may_overlap_an_unreachable_one() {
     for (fields, expected) in [("", Some(false)), ("restart: 'on-failure:2'", None)] {
         let dependent = "b: { image: i, depends_on: { a: { condition: service_completed_successfully } } }";

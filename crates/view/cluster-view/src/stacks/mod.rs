@@ -325,7 +325,7 @@ impl View {
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
             Unreachable | NoAgent | Constraints | Volume | Full | TeamShare | Stalls => true,
-            VolumeMissing | VolumeCopies | VolumesApart | Consent | NoPermission => true,
+            VolumeMissing | VolumeCopies | VolumesApart | Consent | NoPermission | GangTooLarge => true,
             NoEngine | NoUserNamespace | EngineDown | EngineDiskFull => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
             Offer | Survey | RestartDelay => age_ms(since) > OFFER_WAIT_MS,

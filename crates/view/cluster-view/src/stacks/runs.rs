@@ -46,14 +46,14 @@ impl View {
 
         let attempts = attempts_of(job, run);
         let mut indexes = (query.first_index..run.tasks.total).filter(|index| {
-            query.state() == State::Unspecified || query.state() == state_of(run, &attempts, *index)
+            query.state() == State::Unspecified || query.state() == state_of(job, run, &attempts, *index)
         });
         for index in indexes.by_ref().take(query.limit.min(PAGE_TASKS_MAX) as usize) {
             let task = match run.tasks.results.get(&index) {
                 Some(result) => self.finished_task(stack, result),
                 None => self.unfinished_task(stack, job, SlotId::of_task(run.number, index), &attempts),
             };
-            report.tasks.push(RunTask { index, state: state_of(run, &attempts, index).into(), ..task });
+            report.tasks.push(RunTask { index, state: state_of(job, run, &attempts, index).into(), ..task });
         }
         report.next_index = indexes.next();
         Ok(report)
@@ -143,7 +143,11 @@ pub(crate) fn counts(job: &Service, run: &Run) -> RunCounts {
     }
 
     let running = attempts_of(job, run).len() as u32;
-    RunCounts { running, queued: tasks.unfinished().saturating_sub(running), ..finished }
+    // A task of a gang that has succeeded gets its result only with the others.
+    let complete =
+        job.slots.iter().filter(|(id, slot)| id.run == run.number && slot.is_complete).count() as u32;
+    let queued = tasks.unfinished().saturating_sub(running + complete);
+    RunCounts { running, queued, succeeded: tasks.succeeded + complete, ..finished }
 }
 
 fn attempts_of<'a>(job: &'a Service, run: &Run) -> Attempts<'a> {
@@ -154,12 +158,15 @@ fn attempts_of<'a>(job: &'a Service, run: &Run) -> Attempts<'a> {
     own.map(|(id, instance)| (instance.slot.index(), (id, &**instance))).collect()
 }
 
-fn state_of(run: &Run, attempts: &Attempts<'_>, index: u32) -> State {
+fn state_of(job: &Service, run: &Run, attempts: &Attempts<'_>, index: u32) -> State {
     match run.tasks.results.get(&index) {
         Some(result) if result.has_succeeded => State::Succeeded,
         Some(_) => State::Failed,
         None if run.state != RunState::Running => State::Stopped,
         None if attempts.contains_key(&index) => State::Running,
+        None if job.slots.get(&SlotId::of_task(run.number, index)).is_some_and(|slot| slot.is_complete) => {
+            State::Succeeded
+        }
         None => State::Queued,
     }
 }

@@ -71,6 +71,7 @@ pub(crate) fn job(schedule: Option<&str>) -> ServiceSpec {
         max_attempts: 1,
         max_concurrent: 1000,
         retry_unreachable: true,
+        is_gang: false,
     };
     ServiceSpec { job: Some(job), ..service(1) }
 }

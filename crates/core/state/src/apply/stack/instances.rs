@@ -331,7 +331,12 @@ impl Stack {
             self.record_interruption(at.now, name, &instance);
         }
 
+        if task.state != TaskState::Finished {
+            self.stop_gang(at, id);
+        }
+
         let service = self.service_mut(name)?;
+        let is_in_gang = service.gang(instance.slot.run).is_some();
         service.instances.remove(id);
         // Its attempt was counted, and its slot may have a successor.
         if instance.is_given_up() {
@@ -344,7 +349,7 @@ impl Stack {
             run.last_task = Some(id.clone());
         }
 
-        if is_preemption {
+        if is_preemption && !is_in_gang {
             service.record_preemption(at.now, &instance);
             return Some((EventKind::Ended, last_message(task)));
         }
@@ -382,7 +387,16 @@ impl Stack {
             refusal,
             container: container_of(task),
         });
-        let event = service.count_result(&spec, &instance, task, &message);
+        if is_in_gang {
+            slot.place = None;
+        }
+
+        // Only the task that has stopped a gang can use an attempt.
+        let event = if is_preemption || retirement == Some(StopReason::GangStopped) {
+            Some((EventKind::Ended, format!("stopped: {message}")))
+        } else {
+            service.count_result(&spec, &instance, task, &message)
+        };
         self.advance_job(name, &[instance.slot]);
         event
     }

@@ -5,6 +5,7 @@
 mod anonymous;
 mod change;
 mod consent;
+mod gangs;
 mod instances;
 mod interruptions;
 mod limits;
@@ -183,9 +184,15 @@ impl Stack {
         inherited: Option<RunTasks>,
     ) -> Option<u32> {
         let number = self.add_run(at, job, scheduled)?;
-        if !self.current_spec(job)?.is_global {
+        let spec = self.current_spec(job)?.clone();
+        if !spec.is_global {
             let service = self.service_mut(job)?;
-            let tasks = inherited.unwrap_or_else(|| RunTasks::new(service.replicas));
+            // The tasks of a gang need each other, so its rerun repeats all of them.
+            let tasks = if spec.is_gang() {
+                RunTasks::of_gang(service.replicas)
+            } else {
+                inherited.unwrap_or_else(|| RunTasks::new(service.replicas))
+            };
             service.run_mut(number)?.tasks = tasks;
             self.advance_job(job, &[]);
         }

@@ -114,6 +114,7 @@ fn one_off_spec(spec: &ServiceSpec) -> Option<ServiceSpec> {
         max_attempts: 1,
         max_concurrent: 1,
         retry_unreachable: false,
+        is_gang: false,
     };
     Some(ServiceSpec {
         template,

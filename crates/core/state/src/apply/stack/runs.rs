@@ -27,6 +27,7 @@ impl ApplyContext<'_> {
     /// Gives up an instance of a job. Returns `None` if it has returned or ended since the decision.
     pub(super) fn give_up_instance(&self, stack: &mut Stack, id: &TaskId) -> Option<()> {
         let task = self.state.unreachable_task(&(stack.framework.clone(), id.clone()))?;
+        stack.stop_gang(self.at, id);
         stack.count_as_lost(self.at, task)?;
 
         let text = format!("failed: {}", StopReason::GivenUp);
@@ -53,8 +54,11 @@ impl Stack {
         let service = self.service_mut(name)?;
 
         for id in slots {
-            service.close_if_finished(*id, job);
+            if service.gang(id.run).is_none() {
+                service.close_if_finished(*id, job);
+            }
         }
+        service.settle_gangs(job);
         if !spec.is_global {
             service.open_slots(job);
         }
@@ -146,7 +150,7 @@ impl Service {
     }
 
     /// Replaces a slot by its result, if its task has succeeded or has used its last attempt.
-    fn close_if_finished(&mut self, id: SlotId, job: &JobSpec) -> Option<()> {
+    pub(super) fn close_if_finished(&mut self, id: SlotId, job: &JobSpec) -> Option<()> {
         let slot = self.slots.get(&id)?;
         let end = slot.last_end.as_ref()?;
         let is_open = !slot.is_complete && slot.attempts < job.max_attempts;
@@ -176,8 +180,13 @@ impl Service {
             let present = own.clone().count();
             let placed = own.filter(|(_, slot)| slot.place.is_some()).count();
             let wanted = placed + placed.clamp(WAITING_SLOTS_MIN, WAITING_SLOTS_MAX);
+            let allowed = if run.tasks.is_gang {
+                run.tasks.total as usize
+            } else {
+                wanted.min(job.max_concurrent as usize)
+            };
 
-            for _ in present..wanted.min(job.max_concurrent as usize) {
+            for _ in present..allowed {
                 let Some(index) = run.tasks.take_next() else { break };
                 self.slots.entry(SlotId::of_task(number, index)).or_default();
             }

@@ -59,6 +59,10 @@ impl ApplyContext<'_> {
         for (volume, result) in c.volumes {
             self.record_survey(&mut stack, volume, result);
         }
+        require(
+            stack.has_only_whole_gangs(&c.launches) || on(Fault::PartialGang),
+            "a gang would start in part",
+        )?;
         self.fill_places(&mut stack, c.launches, c.places)?;
 
         self.decline_offers(DeclineOffers {
@@ -240,6 +244,7 @@ impl ApplyContext<'_> {
             _ => Millis::ZERO,
         };
         let kill_at = self.at.now.saturating_add(delay);
+        stack.stop_gang(self.at, task);
         let service = stack.service_mut(name).ok_or(UNKNOWN)?;
         Arc::make_mut(service.instances.get_mut(task).ok_or(UNKNOWN)?).retirement = Some((reason, kill_at));
         if was_ready {
@@ -421,6 +426,7 @@ impl ApplyContext<'_> {
         let service = stack.service_mut(&name).ok_or(UNKNOWN)?;
         if let Some(run) = service.run_mut(slot.run) {
             run.tasks.has_launched = true;
+            run.tasks.stopped_by = None;
         }
         let slot = service.slot_mut(slot).ok_or(UNKNOWN)?;
         // The place does not shrink here, so that a rollback finds its room.

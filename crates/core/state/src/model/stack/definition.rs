@@ -482,6 +482,9 @@ pub struct JobSpec {
     /// True if a task that was given up may use its further attempts.
     #[n(7)]
     pub retry_unreachable: bool,
+    /// True if the tasks of a run start and stop together. The template's last port is then the gang's port.
+    #[cbor(n(8), default, skip_if = "cbor::is_default")]
+    pub is_gang: bool,
 }
 
 /// Handling of a new run while another one is active.
@@ -502,7 +505,16 @@ pub enum Overlap {
 impl ServiceSpec {
     /// Maximum number of replicas.
     pub fn replicas_max(&self) -> u32 {
-        if self.job.is_some() { super::RUN_TASKS_MAX } else { super::REPLICAS_MAX }
+        match &self.job {
+            Some(job) if job.is_gang => super::GANG_TASKS_MAX,
+            Some(_) => super::RUN_TASKS_MAX,
+            None => super::REPLICAS_MAX,
+        }
+    }
+
+    /// Returns true for a job whose tasks start and stop together.
+    pub fn is_gang(&self) -> bool {
+        self.job.as_ref().is_some_and(|job| job.is_gang)
     }
 
     /// Returns true if two instances of a slot never run together.

@@ -59,6 +59,8 @@ pub const DETACHED_RUNS_MAX: usize = 8000;
 pub const DETACHED_RUNS_BYTES_MAX: usize = 256 << 20;
 /// Maximum number of tasks in a run of a replicated job.
 pub const RUN_TASKS_MAX: u32 = 10_000;
+/// Maximum number of tasks in a gang. One step launches them all.
+pub const GANG_TASKS_MAX: u32 = 100;
 /// Maximum number of replicas of a service, and of the tasks of a run that are active at once.
 pub const REPLICAS_MAX: u32 = 1000;
 /// Maximum number of active runs of a job.

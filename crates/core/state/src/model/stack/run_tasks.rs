@@ -40,6 +40,12 @@ pub struct RunTasks {
     /// True if the run has launched an instance.
     #[n(7)]
     pub has_launched: bool,
+    /// True if the tasks start and stop together.
+    #[cbor(n(20), default, skip_if = "cbor::is_default")]
+    pub is_gang: bool,
+    /// Index of the task that has stopped the gang's last attempt. The next launch clears it.
+    #[n(21)]
+    pub stopped_by: Option<u32>,
 }
 
 /// The end of a task. It locates the sandbox of the last attempt without the framework's history.
@@ -71,6 +77,11 @@ pub struct TaskResult {
 impl RunTasks {
     pub(crate) fn new(total: u32) -> Self {
         Self { total, ..Self::default() }
+    }
+
+    pub(crate) fn of_gang(total: u32) -> Self {
+        // The number of replicas may already be that of a later revision, which is no gang.
+        Self { is_gang: true, ..Self::new(total.min(super::GANG_TASKS_MAX)) }
     }
 
     /// Returns the tasks of a run that repeats this one. The successes stay, so only the other tasks run.

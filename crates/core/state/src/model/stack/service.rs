@@ -109,6 +109,11 @@ impl Service {
         self.runs.iter().filter(|run| run.state == RunState::Running)
     }
 
+    /// The active run with this number, if it is a gang.
+    pub fn gang(&self, number: u32) -> Option<&Run> {
+        self.active_runs().find(|run| run.number == number && run.tasks.is_gang)
+    }
+
     /// The revisions that the service still needs, with repetitions.
     pub fn revisions_in_use(&self) -> impl Iterator<Item = u32> {
         let of_slots = self.slots.values().map(|slot| slot.revision);
@@ -555,6 +560,9 @@ pub enum StopReason {
     #[error("it has exceeded its timeout")]
     #[n(31)]
     TimeLimit,
+    #[error("another task of its gang has failed or was preempted")]
+    #[n(50)]
+    GangStopped,
 }
 
 impl StopReason {
@@ -653,6 +661,9 @@ pub enum WaitReason {
     #[error("the team may not borrow; an administrator allows it with `mesarch team add TEAM --preemptible`")]
     #[n(40)]
     NoPermission,
+    #[error("the gang is larger than all matching agents together, or than the quota")]
+    #[n(50)]
+    GangTooLarge,
     #[error("waits five minutes, because twice in a row its agent fell silent within a minute of its start")]
     #[n(26)]
     Stalls,
@@ -693,6 +704,7 @@ impl WaitReason {
             | Self::Ports
             | Self::Quota
             | Self::NoPermission
+            | Self::GangTooLarge
             | Self::TeamShare => false,
         }
     }
@@ -728,6 +740,7 @@ impl WaitReason {
             | Self::Ports
             | Self::Quota
             | Self::NoPermission
+            | Self::GangTooLarge
             | Self::TeamShare => true,
         }
     }
@@ -763,6 +776,7 @@ impl WaitReason {
             | Self::Ports
             | Self::Quota
             | Self::NoPermission
+            | Self::GangTooLarge
             | Self::TeamShare => true,
         }
     }
@@ -800,6 +814,7 @@ impl WaitReason {
             Self::Stalls => 26,
             Self::Consent => 27,
             Self::NoPermission => 28,
+            Self::GangTooLarge => 29,
         }
     }
 }

@@ -35,6 +35,7 @@ fn service_spec(name: &str, choice: u8) -> ServiceSpec {
         max_attempts: 1,
         max_concurrent: 1000,
         retry_unreachable: true,
+        is_gang: false,
     });
     spec
 }

@@ -60,7 +60,7 @@ async fn definition(arguments: &Arguments) -> Result<Definition> {
 
     let job = Service {
         name: JOB.to_owned(),
-        task: Some(arguments.task.template(builder, placement.needs_own_network)),
+        task: Some(arguments.task.template(builder, placement.needs_own_network && !arguments.queue.gang)),
         replicas: Some(arguments.tasks.into()),
         ports: arguments.task.port.iter().map(|port| port.of_stack()).collect(),
         // `--port` asks for a port of the agent.
