@@ -1,10 +1,10 @@
 //! Invariant after the faults and arrivals: all work that fits is done.
 //!
-//! Work fits if room and quota allow a task beside the services and reservations, which never end. Where that
-//! depends on details of the allocator, the check assumes that the work does not fit.
+//! Work fits if room and quota allow a task, or a whole gang, beside the services and reservations, which
+//! never end. Where that depends on details of the allocator, the check assumes that the work does not fit.
 
 use mesarch_state::{State, model::stack::Place};
-use mesarch_types::{Resources, Role};
+use mesarch_types::{Demand, Resources, Role};
 
 use crate::{
     sharing::{Kind, Work},
@@ -34,6 +34,11 @@ fn lacks_tasks(world: &World, work: &Work) -> bool {
                 return false;
             }
         }
+
+        // A task of a gang can finish in each attempt, so the count below could be reached too early.
+        if work.is_gang && !stack.has_ended() {
+            return true;
+        }
     }
 
     let done = match work.kind {
@@ -45,7 +50,8 @@ fn lacks_tasks(world: &World, work: &Work) -> bool {
 
 fn fits(state: &State, work: &Work) -> bool {
     let role = Role::from(work.role);
-    let size = work.size();
+    let tasks = if work.is_gang { work.tasks } else { 1 };
+    let demand = Demand { tasks, ..Demand::one_task(work.size()) };
     let places = places_of_services(state);
 
     let mut rooms = Vec::new();
@@ -63,7 +69,7 @@ fn fits(state: &State, work: &Work) -> bool {
         rooms.push(room);
     }
 
-    if !rooms.iter().any(|room| size.iter().all(|(name, amount)| room.size_of(name) >= amount)) {
+    if rooms.iter().map(|room| demand.tasks_in(room)).sum::<u32>() < tasks {
         return false;
     }
     if role.is_preemptible() {
@@ -71,7 +77,7 @@ fn fits(state: &State, work: &Work) -> bool {
     }
 
     // The quotas of this workload name only CPUs.
-    let cpus = size.get("cpus");
+    let cpus = demand.total().get("cpus");
     let limit = state.quota(&role).and_then(|quota| quota.limits().get_exact("cpus"));
     let others = state.quotas().filter(|quota| *quota.role() != role);
     let needed = others.fold(cpus, |sum, quota| sum.saturating_add(quota.guarantees().get("cpus")));

@@ -21,7 +21,12 @@ pub(crate) use framework::Backlog;
 pub(crate) use tasks::StartedTask;
 pub use work::{ENDLESS, Kind, OfferAnswer, Work};
 
-use crate::{event::Event, invariants::Violation, scheduler::Scheduler, world::World};
+use crate::{
+    event::Event,
+    invariants::{Violation, check_gangs},
+    scheduler::Scheduler,
+    world::World,
+};
 
 /// The resources of a usual agent. It has few ports, so that tasks compete for them.
 pub const AGENT: &str = "cpus:4;mem:4096;ports:[31000-31007]";
@@ -104,6 +109,7 @@ impl World {
         if let (Command::ChangeStack(_), Outcome::Refused(rejection)) = (command, outcome) {
             self.watch.note(Err(Violation::new("valid work is accepted", rejection.to_string())));
         }
+        self.watch.note(check_gangs(&self.sharing, command, outcome));
 
         let victims = match self.watch.preemptions.check(&self.master.state, command) {
             Ok(victims) => victims,

@@ -23,6 +23,12 @@ const STREAM_EVERY: u64 = 5;
 /// Interval between two looks at the progress of the work.
 const PROGRESS_INTERVAL: Millis = Millis::from_secs(10);
 
+/// Number of finished tasks that count as progress. A task of a gang can finish in each attempt.
+fn finishes_max(work: &Work) -> usize {
+    let attempts = if work.is_gang { ATTEMPTS } else { 1 };
+    (work.tasks * attempts) as usize
+}
+
 impl World {
     /// Submits work or changes a setting, and schedules the next arrival.
     pub(crate) fn arrive(&mut self) {
@@ -65,7 +71,7 @@ impl World {
 
         let mut work = match rng.between(0, 100) {
             0..15 if !is_preemptible => Work::service(name, role),
-            0..40 => Work { attempts: Some(ATTEMPTS), ..Work::job(name, role) },
+            0..40 => Work { attempts: Some(ATTEMPTS), is_gang: rng.chance(40), ..Work::job(name, role) },
             _ => Work {
                 declares_size: rng.chance(70),
                 has_port: rng.chance(40),
@@ -122,7 +128,7 @@ impl World {
 
             let finite = self.sharing.submitted.iter().filter(|work| !work.is_stream());
             let count: usize =
-                finite.map(|work| self.sharing.finished(work.name).min(work.tasks as usize)).sum();
+                finite.map(|work| self.sharing.finished(work.name).min(finishes_max(work))).sum();
             if count > finished {
                 finished = count;
                 last_progress = self.now;

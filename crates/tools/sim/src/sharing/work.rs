@@ -42,6 +42,8 @@ pub struct Work {
     pub attempts: Option<u32>,
     /// Jobs only: `timeout`.
     pub timeout_seconds: Option<u64>,
+    /// Jobs only: true if the tasks start and stop together.
+    pub is_gang: bool,
     /// Frameworks only: true if the size of a task is the minimum of an offer.
     pub declares_size: bool,
     /// Frameworks only: true if each task takes the highest offered port.
@@ -94,6 +96,7 @@ impl Work {
             survives_sigkill: false,
             attempts: None,
             timeout_seconds: None,
+            is_gang: false,
             declares_size: true,
             has_port: false,
             has_executor: false,
@@ -131,7 +134,7 @@ impl Work {
     /// The room that the first task on an agent needs.
     pub(crate) fn size(&self) -> Quantities {
         let mut size = (&convert::resources(&self.scalars()) + &self.executor_resources()).quantities();
-        if self.has_port {
+        if self.has_port || self.is_gang {
             size.set("ports".into(), Scalar::from_units(1));
         }
         size
@@ -145,6 +148,7 @@ impl Work {
         let is_job = self.kind == Kind::Job;
         let job = pb::Job {
             max_attempts: self.attempts,
+            gang: self.is_gang,
             timeout_ms: self.timeout_seconds.map(|seconds| seconds * 1000),
             ..Default::default()
         };

@@ -62,6 +62,11 @@ fn a_needless_victim_is_detected() {
 }
 
 #[test]
+fn a_partial_gang_is_detected() {
+    assert_detected_in_sharing(Fault::PartialGang, "no gang is launched in part");
+}
+
+#[test]
 fn starvation_is_detected() {
     assert_detected_in_sharing(Fault::NoHolds, "small tasks do not starve a large one");
 }

@@ -1,5 +1,6 @@
 //! Cases in which services, jobs and frameworks compete, each in a cluster in virtual time.
 
+mod gangs;
 mod holds;
 mod preemption;
 mod queue;
