@@ -186,7 +186,7 @@ fn a_rerun_has_the_command_of_the_run_that_it_completes() {
         Cluster::with(&[array("slow", 2, Job { schedule: "@yearly".into(), ..Job::default() })]);
     let special = RunRequest { command: vec!["monday".into()], .."render".into() };
     cluster.change(StackChange::RunJob(special)).run(5);
-    cluster.crash("render.1");
+    cluster.crash("render.0");
     finish_tasks(&mut cluster);
 
     cluster.change(StackChange::RunJob(RunRequest { only_failed: true, .."render".into() })).run(5);
@@ -198,7 +198,7 @@ fn a_rerun_has_the_command_of_the_run_that_it_completes() {
 #[test]
 fn after_a_restore_an_array_names_its_missing_results_and_continues_only_on_request() {
     let mut present = Cluster::with(&[array("slow", 5, Job { max_concurrent: Some(1), ..Job::default() })]);
-    present.crash("render.1").run(1);
+    present.crash("render.0").run(1);
 
     let mut cluster = restore(present.clone(), &present);
     cluster.change(StackChange::Resume).run(20);
