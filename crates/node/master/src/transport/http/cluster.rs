@@ -8,8 +8,8 @@ use mesarch_http_server::RequestContext;
 use mesarch_http_server::node_api::{endpoints as node, request_parsing::method_not_allowed};
 use mesarch_mesos_api::Query;
 use mesarch_proto::cluster::{
-    EventsRequest, Freshness, KillTasksRequest, Kind, ListRequest, NameRequest, Objects, QueueRequest, RevisionRequest,
-    RunQuery, SummaryRequest, TaskLaunch, run_task,
+    EventsRequest, Freshness, KillTasksRequest, Kind, ListRequest, NameRequest, Objects, QueueRequest,
+    RevisionRequest, RunQuery, SummaryRequest, TaskLaunch, run_task,
 };
 use serde_json::{Value, json};
 
