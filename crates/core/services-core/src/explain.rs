@@ -19,7 +19,7 @@ use crate::{
         resources::{could_fit, free_quota, free_resources, is_large_enough, lacking_port},
     },
     context::{Context, Inputs, ServiceView, Target},
-    data, gang, job, replacement,
+    data, gang, queue, replacement,
     unknown::{self, Conflict},
 };
 
@@ -386,7 +386,7 @@ fn resources(view: &ServiceView<'_>, target: Target<'_>, agents: &[&Agent]) -> S
             format!("resources: no agent has {} free together", first_few(amounts))
         }
     };
-    let is_queued = job::waits_in_queue(view);
+    let is_queued = queue::waits_in_queue(view);
     let advice = if is_queued && !agents.iter().any(|agent| is_large_enough(view, target, agent)) {
         "no agent is large enough, so the job cannot start; ask for less, or add a larger agent"
     } else if view.context.stack.role.is_preemptible() {
@@ -417,7 +417,7 @@ fn quota(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         needs.find(|(name, needed)| free.get_exact(name).is_some_and(|free| *needed > free))?;
 
     let limit = state.quota(&Role::from(stack.role.top_level()))?.limits().get(name);
-    let advice = if job::waits_in_queue(view) && needed > limit {
+    let advice = if queue::waits_in_queue(view) && needed > limit {
         "that exceeds its whole limit, so the job cannot start; ask for less, or raise the quota"
     } else {
         "raise the quota, or stop something"

@@ -15,6 +15,7 @@ use crate::{
     data,
     diff::duration,
     orders::{Orders, Request},
+    queue::waits_in_queue,
     replacement::{must_return, restart_time},
     rollout::obstacle,
     schedule::Schedule,
@@ -45,17 +46,6 @@ pub(crate) fn removal_time(view: &ServiceView<'_>) -> Option<WallMillis> {
     } else {
         None
     }
-}
-
-/// Returns true if the job waits for room as long as it takes. Other jobs have deadlines, because a schedule,
-/// a caller or the rest of a deploy waits for them, or because they need particular agents.
-pub(crate) fn waits_in_queue(view: &ServiceView<'_>) -> bool {
-    let spec = view.spec;
-    if spec.job.is_none() || spec.schedule().is_some() || spec.is_global || view.service.one_off.is_some() {
-        return false;
-    }
-
-    !view.service.active_runs().any(|run| run.delays_deploy)
 }
 
 /// Gives up the instances on unreachable agents. A task with local data could run nowhere else, so it waits.

@@ -30,6 +30,8 @@
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
+//! | spare room | `spare_room.rs` | Would the instances of a lost agent fit on the others? |
+//! | queue | `queue.rs` | Does a job wait for room without a deadline? |
 //! | gangs | `gang.rs` | How much room does a gang need, and can it ever fit? |
 //! | images | `tags.rs`, `present_images.rs` | Which images are pulled again, and which must stay? |
 //! | restores | `unknown.rs` | When may the tasks stop that a restored backup lacks? |
@@ -38,7 +40,8 @@
 //! | 1. transition | `rollout.rs`, `job.rs`, `transition.rs` | Does a rollout, run or slot begin or end? |
 //! | 2. classify | `spread.rs`, `classify.rs` | What does each slot need? |
 //! | 3. budget | `budget.rs` | Which starts and stops keep the service available? |
-//! | 4. place | `placement/score.rs`, `placement/supply.rs`, `placement/gangs.rs`, `placement/mod.rs` | Which agent is the best? |
+//! | offers | `placement/held.rs`, `placement/demand.rs`, `placement/supply.rs` | What does a stack have, and what does it ask for? |
+//! | 4. place | `placement/score.rs`, `placement/choice.rs`, `placement/gangs.rs`, `placement/mod.rs` | Which agent is the best? |
 //! | 5. survey | `survey.rs` | Which volumes must the agents look for? |
 //! | 6. wake up | `wakeup.rs` | When is the next decision due? |
 //! | callers | `decision.rs`, `simulation.rs`, `plan.rs` | What is the next step, and what follows it? |
@@ -81,6 +84,7 @@ mod plan;
 mod preemptible;
 mod present_images;
 mod pull;
+mod queue;
 mod replacement;
 mod rollout;
 mod routes;

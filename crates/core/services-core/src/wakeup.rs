@@ -13,7 +13,7 @@ use mesarch_types::{Millis, WallMillis};
 use crate::{
     agents::filter,
     context::{Context, Member, ServiceView},
-    data, job, placement,
+    data, job, placement, queue,
     replacement::{awaited_until, restart_time, stall_delay_end},
     rollout,
     schedule::Schedule,
@@ -126,7 +126,7 @@ impl Wakeup {
     }
 
     fn add_waiting_slots(&mut self, view: &ServiceView<'_>) {
-        let room_poll = if job::waits_in_queue(view) { queue_poll(view.context) } else { AGENTS_POLL };
+        let room_poll = if queue::waits_in_queue(view) { queue_poll(view.context) } else { AGENTS_POLL };
         for (id, slot) in &view.service.slots {
             let Some((reason, _)) = slot.wait else { continue };
             if reason == WaitReason::RestartDelay {
@@ -135,7 +135,7 @@ impl Wakeup {
             if let Some(end) = view.target(*id).and_then(stall_delay_end) {
                 self.wake_at(end);
             }
-            if let Some(deadline) = placement::best_offer_deadline(slot) {
+            if let Some(deadline) = placement::choice::best_offer_deadline(slot) {
                 self.wake_at(deadline);
             }
             if depends_on_agents(view, *id, reason) {
@@ -176,7 +176,7 @@ impl Wakeup {
         }
         for run in view.service.active_runs() {
             if let Some(timeout) = job.timeout
-                && !job::waits_in_queue(view)
+                && !queue::waits_in_queue(view)
             {
                 self.wake_at(job::timeout_at(view, run, timeout));
             }

@@ -9,10 +9,10 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, Demand, DemandKind, Millis, is_allocatable};
 
-use super::least_lacking;
 use crate::{
     context::{ServiceView, Target},
     orders::Request,
+    placement::held::least_lacking,
 };
 
 /// Maximum number of agents that a demand names. A hold uses none of the others.

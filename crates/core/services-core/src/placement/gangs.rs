@@ -15,10 +15,6 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, Demand, Quantities};
 
-use super::{
-    Choice, Chosen, best_fit, candidates, check_other_writers, demand::AGENTS_MAX, launch, record_choice,
-    supply::Supply, takes_any_offer, task_bytes,
-};
 use crate::{
     agents::{
         filter,
@@ -27,6 +23,14 @@ use crate::{
     context::ServiceView,
     gang,
     orders::{LAUNCHES_MAX, Orders, Request},
+    placement::{
+        choice::{
+            Choice, Chosen, best_fit, candidates, check_other_writers, launch, record_choice,
+            takes_any_offer, task_bytes,
+        },
+        demand::AGENTS_MAX,
+        supply::Supply,
+    },
     task::Rendezvous,
 };
 

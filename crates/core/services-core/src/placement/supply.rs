@@ -24,9 +24,9 @@ use crate::{
         resources::{Allocation, Held, allocate, free_quota, free_resources, quota_of, usable},
     },
     context::{Pull, ServiceView, Target},
-    job::waits_in_queue,
     orders::LAUNCHES_MAX,
     placement::demand::{LongestWait, declared},
+    queue::waits_in_queue,
 };
 
 /// Maximum number of hosts in a request for offers. A stack that needs more asks for all.

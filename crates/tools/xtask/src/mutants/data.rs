@@ -101,7 +101,7 @@ pub(super) const TARGETS: &[Target] = &[
             ),
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),
-            ("placement/mod.rs", "check_other_writers"),
+            ("placement/choice.rs", "check_other_writers"),
             ("replacement.rs", "stops_first must_return awaited_until"),
             ("survey.rs", "locate find_conflicts remaining_copy judge distinct_copies"),
             ("task.rs", "data_volumes"),
