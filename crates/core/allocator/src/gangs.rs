@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use mesarch_types::{Demand, Millis, OfferId, Quantities, Resources};
+use mesarch_types::{Demand, FrameworkId, Millis, OfferId, Quantities, Resources};
 
 use crate::{
     allocation_cycle::AllocationCycle,
@@ -93,6 +93,12 @@ impl Gangs {
 }
 
 impl Allocator {
+    /// Returns true if the offers that a plan has for this framework are of use only together.
+    pub fn waits_with_gang(&self, framework: &FrameworkId) -> bool {
+        let Some(framework_ix) = self.clients.framework(framework) else { return false };
+        self.clients.of(framework_ix).into_iter().any(|client| self.gangs.clients.has(client.0))
+    }
+
     /// Records whether a client waits with a gang.
     pub(crate) fn set_gang(&mut self, client: ClientIx, declared: Option<&Demand>, now: Millis) {
         let is_wanting = self.clients.get(client).wanting;

@@ -12,7 +12,7 @@ use mesarch_state::{
     Command, Outcome,
     command::{IssueOffers, OfferItem, RescindOffers},
 };
-use mesarch_types::{AgentId, Epoch, Millis, Resource, Value, backoff::doubled_millis};
+use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, Resource, Value, backoff::doubled_millis};
 
 use crate::{
     allocator_index::AllocatorIndex, message::ProposalId, proposals::ProposalKind, step_context::StepContext,
@@ -20,7 +20,7 @@ use crate::{
 
 /// Maximum number of offers in one plan.
 const PLAN_OFFERS_MAX: usize = 10_000;
-/// Maximum number of offers in one command.
+/// Maximum number of offers in one command. Only the rest of a gang can exceed it.
 pub(crate) const OFFERS_PER_COMMAND_MAX: usize = 256;
 /// Approximate maximum size of one command, in bytes.
 const PIECE_BYTES_MAX: usize = 64 * 1024;
@@ -98,7 +98,7 @@ impl Planner {
         if plans.is_empty() {
             self.not_before = context.after(PAUSE_EMPTY);
         } else {
-            self.flight = Some(propose(context, plans, index.settings_version));
+            self.flight = Some(propose(context, plans, index));
         }
     }
 
@@ -177,36 +177,42 @@ pub(crate) fn rescind_expired(context: &mut StepContext<'_>, index: &mut Allocat
     }
 }
 
-fn propose(context: &mut StepContext<'_>, plans: Vec<PlannedOffer>, policy: Epoch) -> InFlightPlan {
+fn propose(context: &mut StepContext<'_>, plans: Vec<PlannedOffer>, index: &AllocatorIndex) -> InFlightPlan {
     let plan = PlanInFlight { number: context.counters.plans, offers: plans.len() };
     let mut flight = InFlightPlan { plan, ..InFlightPlan::default() };
-    for items in pieces(plans) {
+    let is_gang = |id: &FrameworkId| index.allocators().any(|allocator| allocator.waits_with_gang(id));
+    for items in pieces(plans, is_gang) {
         let agents = items.iter().map(|item| item.agent.clone()).collect();
-        let command = Command::IssueOffers(IssueOffers { policy, items });
+        let command = Command::IssueOffers(IssueOffers { policy: index.settings_version, items });
         flight.open.insert(context.proposals.propose(ProposalKind::Plan, command), agents);
     }
     flight
 }
 
 /// Splits a plan into commands of limited length and approximately limited size.
-fn pieces(plans: Vec<PlannedOffer>) -> Vec<Vec<OfferItem>> {
-    let mut pieces: Vec<Vec<OfferItem>> = vec![Vec::new()];
+///
+/// The offers of a gang, which are consecutive, stay in one command. Its stack would decline a part of them,
+/// and lose its hold.
+fn pieces(plans: Vec<PlannedOffer>, is_gang: impl Fn(&FrameworkId) -> bool) -> Vec<Vec<OfferItem>> {
+    let mut pieces = Vec::new();
+    let mut piece = Vec::<OfferItem>::new();
     let mut bytes = 0;
     for plan in plans {
         let item = item(plan);
         let item_bytes = size(&item);
-        let is_full = pieces.last().is_none_or(|piece| {
-            piece.len() == OFFERS_PER_COMMAND_MAX
-                || (!piece.is_empty() && bytes + item_bytes > PIECE_BYTES_MAX)
-        });
-        if is_full {
-            pieces.push(Vec::new());
+        let is_full = piece.len() >= OFFERS_PER_COMMAND_MAX || bytes + item_bytes > PIECE_BYTES_MAX;
+        if is_full
+            && piece.last().is_some_and(|last| last.framework != item.framework || !is_gang(&item.framework))
+        {
+            pieces.push(std::mem::take(&mut piece));
             bytes = 0;
         }
 
         bytes += item_bytes;
-        pieces.last_mut().expect("never empty: it begins with one piece").push(item);
+        piece.push(item);
     }
+
+    pieces.push(piece);
     pieces
 }
 
@@ -245,6 +251,22 @@ mod tests {
     use mesarch_types::{Resources, Role, parse_resources};
 
     use super::*;
+
+    #[test]
+    fn the_offers_of_a_gang_stay_in_one_command() {
+        let offer = |number: u32| PlannedOffer {
+            framework: format!("f{}", number / 100).as_str().into(),
+            role: Role::any(),
+            agent: format!("a{number}").as_str().into(),
+            resources: Resources::default(),
+            framework_version: 0,
+            agent_version: 0,
+        };
+        for (is_gang, expected) in [(false, [256, 144]), (true, [300, 100])] {
+            let commands = pieces((0..400).map(offer).collect(), |_| is_gang);
+            assert_eq!(commands.iter().map(Vec::len).collect::<Vec<_>>(), expected);
+        }
+    }
 
     /// The planner splits plans by estimated size, but the log limits the encoded size. The two must not
     /// differ much.

@@ -49,6 +49,7 @@ fn a_gang_gets_nothing_until_all_its_tasks_fit() {
         world.freed("other", "ops", "b", "cpus:4");
         world.plan();
         expect_on_both(&mut world, size);
+        assert!(world.allocator.waits_with_gang(&"gang".into()));
     }
 }
 
