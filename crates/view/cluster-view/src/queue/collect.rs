@@ -33,6 +33,8 @@ struct WaitingWork<'a> {
     name: String,
     since: WallMillis,
     tasks: Option<u32>,
+    /// True if the tasks start only together.
+    is_gang: bool,
     size: Quantities,
     /// The most severe reason of a stack's slots.
     reason: Option<WaitReason>,
@@ -134,6 +136,7 @@ fn of_slots<'a>(
         name: if stack.is_detached_run { stack.name.to_string() } else { format!("{}/{name}", stack.name) },
         since,
         tasks: Some(tasks),
+        is_gang: run.is_some_and(|run| run.tasks.is_gang),
         size: spec.template.resources.clone(),
         reason: waits.iter().map(|(reason, _)| *reason).max_by_key(|reason| reason.severity()),
         record,
@@ -163,6 +166,7 @@ fn of_framework<'a>(
         name: shortened(if spec.name.trim().is_empty() { framework.id.as_str() } else { &spec.name }),
         since: wall_time(state, since),
         tasks: None,
+        is_gang: false,
         size: size.cloned().unwrap_or_default(),
         reason: None,
         record,
@@ -203,8 +207,9 @@ fn obstacle(state: &State, work: &WaitingWork<'_>, fits_an_agent: bool) -> Optio
         return Some(reason.to_string());
     }
 
-    // A stack declares a demand only if an agent that matches its placement is large enough.
-    let lacks_demand = work.reason == Some(Resources) && work.framework.demand.is_none();
+    // A stack declares a demand only if an agent that matches its placement is large enough. A gang has a
+    // reason of its own for that.
+    let lacks_demand = !work.is_gang && work.reason == Some(Resources) && work.framework.demand.is_none();
     if !fits_an_agent || lacks_demand {
         return Some("no matching agent is large enough".to_owned());
     }
@@ -226,9 +231,12 @@ fn shortage(state: &State, work: &WaitingWork<'_>) -> (Cause, String) {
         return (Cause::Quota, WaitReason::Quota.to_string());
     }
 
-    let reason = work.reason.unwrap_or(WaitReason::Offer);
+    let reason = match work.reason.unwrap_or(WaitReason::Offer) {
+        WaitReason::Resources if work.is_gang => "the gang starts when all its tasks have room".to_owned(),
+        reason => reason.to_string(),
+    };
     if work.record.is_some_and(|wait| wait.expired_holds > 0) {
         return (Cause::Room, format!("{reason}; its hold has expired"));
     }
-    (Cause::Room, reason.to_string())
+    (Cause::Room, reason)
 }

@@ -117,6 +117,26 @@ fn a_job_that_can_never_start_is_listed_without_a_position() {
 }
 
 #[test]
+fn a_gang_waits_for_room_for_all_its_tasks() {
+    for (reason, line, text) in [
+        (WaitReason::Resources, "1 shop/web room: ", "all its tasks have room"),
+        (WaitReason::GangTooLarge, "0 shop/web blocked: ", "the gang is larger"),
+    ] {
+        let mut spec = ServiceSpec { replicas: Some(3), ..job(None) };
+        spec.job.as_mut().unwrap().is_gang = true;
+        let mut shop = Shop::new(spec, false);
+        shop.act([
+            ServiceAction::StartRun(None),
+            ServiceAction::SetWait(SlotId::of_task(1, 0), Some(reason)),
+        ]);
+
+        let browser = browser(&shop.cluster, None, &["shop"]);
+        assert_eq!(lines(&browser), [line]);
+        assert!(entries(&browser)[0].reason.contains(text), "{reason}");
+    }
+}
+
+#[test]
 fn a_recorded_wait_needs_no_report_and_its_second_expired_hold_is_a_problem() {
     let mut cluster = full_cluster(&[]);
     let large = cluster.framework("large", "u", "web");
