@@ -137,6 +137,17 @@ fn a_task_that_is_given_up_stops_only_its_own_attempt() {
 }
 
 #[test]
+fn the_deadline_of_a_drain_costs_a_gang_one_attempt() {
+    let mut cluster = Cluster::with(&[gang(6, 2)]);
+    let agent = cluster.task("train.0").agent;
+    assert!(cluster.drain(&agent).run(500).is_empty());
+
+    let starts = cluster.run(200).into_iter().filter(|line| line.contains('+'));
+    assert_eq!(starts.count(), 6);
+    assert!(cluster.tasks("train").iter().all(|task| task.agent != agent));
+}
+
+#[test]
 fn a_gang_that_can_never_fit_says_so() {
     let mut cluster = Cluster::with(&[gang(13, 1)]);
     assert_eq!(cluster.waits("train"), [WaitReason::GangTooLarge; 13]);
