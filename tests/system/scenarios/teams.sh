@@ -236,6 +236,34 @@ case_a_preempted_container_ends_in_its_grace_period_and_runs_again() {
   eventually prints '^sleep 601' ps -e -o args
 }
 
+case_the_containers_of_a_teams_gang_talk_across_two_agents() {
+  add_lan 1 2
+  start_engine 1
+  start_registry
+  bootstrap start_master
+  use_engine 1
+  for node in 1 2; do with_join_token start_agent "$node" --insecure-registry="$registry"; done
+  add_teams
+  await_agents 1 2
+  busybox_root root
+  tar -c -C root . | import_image 1 "$registry/box"
+  eventually docker push --quiet "$registry/box"
+
+  # Each agent has room for one rank. Rank 0 serves a page until rank 1 has read it.
+  gang=(alice run --gang --tasks=2 --cpus=3 --time-limit=2m "--image=$registry/box")
+  script='if [ $MESARCH_GANG_RANK = 0 ]; then exec nc -l -p $MESARCH_GANG_PORT -e cat /www/index.html; fi
+    until page=$(sleep 1 | nc $MESARCH_GANG_ADDRESS $MESARCH_GANG_PORT); do :; done
+    echo $page as $(id -u) $(grep -e CapEff -e NoNewPrivs /proc/self/status)'
+
+  : The permission for the network is necessary and sufficient.
+  fails_with 'team add shop --agent-network' "${gang[@]}" true
+  allow_agent_network shop
+  prints 'a page as [1-9][0-9]* CapEff: 0* NoNewPrivs: 1' "${gang[@]}" -- sh -c "$script"
+
+  : It does not open that network to Docker.
+  fails_with run_privileged_containers "${gang[@]}" --runtime=docker true
+}
+
 case_an_administrator_runs_an_image_with_its_own_user() {
   set_up daemon.json
   busybox_root root

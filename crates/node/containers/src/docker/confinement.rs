@@ -13,7 +13,8 @@
 //! up a numeric group id as a name in its `/etc/group`.
 //!
 //! The masters refuse the other ways: host paths, the network of the machine, and URIs, which would be
-//! fetched outside.
+//! fetched outside. That network includes the abstract Unix sockets, so it is a privilege even for a team
+//! whose commands may use it, and even without capabilities.
 //!
 //! Other containers keep their rights. The instance of a stack gets the user namespace that the masters have
 //! chosen, and the task of a framework has the users of the machine, as in Mesos.

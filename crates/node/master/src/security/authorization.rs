@@ -66,8 +66,8 @@ pub(crate) enum Forbidden {
     )]
     Publishing(Role),
     #[error(
-        "Not authorized: the team {0} may not use the agent's network, which plain commands, Spark and MPI need. Run a \
-         Docker image (`image`, `--image`), or ask an administrator for `mesarch team add {0} --agent-network`, \
+        "Not authorized: the team {0} may not use the agent's network, which plain commands, gangs, Spark and MPI need. Run a \
+         Docker image (`image`, `--image`) without a gang, or ask an administrator for `mesarch team add {0} --agent-network`, \
          which trusts the team with all ports on that network"
     )]
     AgentNetwork(String),

@@ -423,6 +423,31 @@ fn commands_and_executors_of_a_team_need_the_network_of_the_agent() {
     }
 }
 
+/// Docker's root directory allows device nodes, and an abstract socket could pass it to a plain command.
+#[test]
+fn the_permission_for_the_network_of_the_agent_covers_images_only_without_docker() {
+    let check = |may_use_agent_network, container: &Value| {
+        let team = Team {
+            name: "shop".to_owned(),
+            unix_user: "www".to_owned(),
+            may_publish: false,
+            may_use_agent_network,
+            may_borrow: false,
+        };
+        let acls = Acls { permissive: false, ..Acls::default() };
+        let permissions = acls.permissions_with(Some("ann"), Rights { teams: vec![team], read_access: None });
+        let task = task_with(json!({"command": {}, "container": container}));
+        check_task(&permissions, "www", &"shop".into(), &task)
+    };
+
+    let runc = json!({"type": "MESOS", "mesos": {"image": {"type": "DOCKER", "docker": {"name": "app"}}}});
+    assert_eq!(check(false, &runc), Err(Forbidden::AgentNetwork("shop".to_owned())));
+    assert_eq!(check(true, &runc), Ok(()));
+
+    let docker = json!({"type": "DOCKER", "docker": {"image": "app", "network": "HOST"}});
+    assert!(matches!(check(true, &docker), Err(Forbidden::Privileges { .. })));
+}
+
 #[test]
 fn a_member_manages_only_the_secrets_of_the_team_even_with_permissive_acls() {
     for permissive in [false, true] {

@@ -53,8 +53,13 @@ pub(crate) async fn stop(operator: &Operator, stack: &str) -> Result<()> {
 
 /// Describes the stack of a run.
 async fn definition(arguments: &Arguments) -> Result<Definition> {
-    let builder = arguments.task.builder("")?;
+    // Wrong flags are reported before any request.
+    let mut builder = arguments.task.builder("")?;
     let placement = Placement::find(arguments).await?;
+    if arguments.queue.gang && placement.needs_own_network {
+        builder = arguments.task.builder_for_gang_of_team()?;
+    }
+
     let deadline_ms =
         arguments.launch_timeout.map_or(DEADLINE_MAX_MS, |span| span.as_ms().min(DEADLINE_MAX_MS));
 

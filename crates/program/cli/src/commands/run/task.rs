@@ -68,7 +68,7 @@ pub(super) struct TaskArguments {
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     /// Container runtime for --image. For runc, the agent needs root, runc and skopeo, but no Docker Engine
-    /// [default: docker]
+    /// [default: docker; runc for a team's --gang]
     #[arg(long, value_name = "RUNTIME", requires = "image")]
     runtime: Option<ImageRuntime>,
     /// Command and its arguments [default: with -i or -t a shell, with --image those of the image]
@@ -144,6 +144,17 @@ impl TaskArguments {
 
     /// Builds a task without its agent and resources.
     pub(super) fn builder(&self, id: &str) -> Result<TaskBuilder> {
+        self.build(id, self.uses_docker())
+    }
+
+    /// Builds a task for a team's gang. Docker on the agent's network is a privilege, so an image runs in
+    /// `runc`, unless the flags need Docker.
+    pub(super) fn builder_for_gang_of_team(&self) -> Result<TaskBuilder> {
+        let maps_ports = self.port.iter().any(|port| port.container.is_some());
+        self.build("", self.runtime == Some(ImageRuntime::Docker) || self.gpus.is_some() || maps_ports)
+    }
+
+    fn build(&self, id: &str, uses_docker: bool) -> Result<TaskBuilder> {
         for (name, amount) in self.amounts() {
             if !(0.001..=AMOUNT_MAX).contains(&amount) {
                 let unit = if matches!(&*name, "mem" | "disk") { " MB" } else { "" };
@@ -163,7 +174,7 @@ impl TaskArguments {
                 return Err(usage("--image needs the name of an image"));
             }
             (Some(image), _) => {
-                let build = if self.uses_docker() { TaskBuilder::docker } else { TaskBuilder::image };
+                let build = if uses_docker { TaskBuilder::docker } else { TaskBuilder::image };
                 build(id, image, command)
             }
             (None, Some(program)) => TaskBuilder::program(id, program, command),
@@ -486,6 +497,20 @@ mod tests {
         ] {
             let flags = Flags::parse_from(["run", "--image=i", flag]).task;
             let task = flags.template(flags.builder("t").unwrap(), false);
+            assert_eq!(task.container.unwrap().r#type, expected as i32, "{flag}");
+        }
+    }
+
+    #[test]
+    fn the_gang_of_a_team_runs_in_runc_unless_a_flag_needs_docker() {
+        for (flag, expected) in [
+            ("--cpus=1", container_info::Type::Mesos),
+            ("--gpus=1", container_info::Type::Docker),
+            ("--port=any:80", container_info::Type::Docker),
+            ("--runtime=docker", container_info::Type::Docker),
+        ] {
+            let flags = Flags::parse_from(["run", "--image=i", flag]).task;
+            let task = flags.template(flags.builder_for_gang_of_team().unwrap(), false);
             assert_eq!(task.container.unwrap().r#type, expected as i32, "{flag}");
         }
     }
