@@ -81,6 +81,10 @@ async fn daily_work() -> Result<()> {
     let alice = &teams.alice;
     let bob = &teams.bob;
     teams.start_till().await?;
+    let carol = administer(&teams.cluster, &["user", "add", "carol", "--team", "shop"]).await?;
+    teams.refused(&carol, &["job", "stop", "till"], "only other users").await?;
+    teams.refused(bob, &["job", "status", "till"], "no stack has").await?;
+    teams.allowed(alice, &["job", "status", "till"]).await?;
     ensure!(teams.allowed(alice, &["whoami"]).await?.contains("Team:   shop"));
     ensure!(teams.allowed(alice, &["get", "tasks"]).await?.contains("till"));
     wait_for("the output", async || {

@@ -16,7 +16,9 @@ use tokio::time::{Instant, sleep};
 use crate::admin_request::Target;
 use crate::commands::completion;
 use crate::commands::run::{detached, framework_name};
-use crate::commands::stack::lookup::{author, is_instance_of, live_stacks, service_and_slot, service_of};
+use crate::commands::stack::lookup::{
+    is_caller, is_instance_of, is_own_detached_run, live_stacks, service_and_slot, service_of,
+};
 use crate::confirmation::Confirmation;
 use crate::duration::Span;
 use crate::exit_status::usage;
@@ -191,17 +193,8 @@ fn restart_hint(stack: &Stack, task: &Task) -> Option<String> {
     })
 }
 
-fn is_caller(operator: &Operator, owner: Option<&str>) -> bool {
-    let caller = operator.access().credential().map(|credential| credential.user());
-    owner.zip(caller).is_none_or(|(owner, caller)| owner == caller)
-}
-
 fn is_own_run(operator: &Operator, framework: &Framework) -> bool {
     framework.is_run && is_caller(operator, framework.principal.as_deref())
-}
-
-fn is_own_detached_run(operator: &Operator, stack: &Stack) -> bool {
-    stack.is_run && is_caller(operator, Some(author(stack)).filter(|author| !author.is_empty()))
 }
 
 /// Returns the caller's unfinished run with this name that has no live task. Such a run waits for offers or

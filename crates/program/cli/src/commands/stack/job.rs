@@ -59,7 +59,7 @@ pub struct Arguments {
 
 #[derive(clap::Args)]
 struct JobName {
-    /// STACK/JOB, or only JOB if that is unique. After `mesarch run`, the printed name or its --name
+    /// STACK/JOB, or only JOB if that is unique. After `mesarch run`, the printed name or your own --name
     #[arg(value_name = "JOB", add = completion::services(|service| service.is_job))]
     name: String,
 }

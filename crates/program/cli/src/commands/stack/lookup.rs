@@ -4,13 +4,13 @@ use std::fmt;
 
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
-use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task};
+use mesarch_proto::cluster::{ErrorCode, Kind, ListRequest, Stack, StackService, Task};
 use mesarch_types::RUN_LABEL;
 use mesarch_types::suggestion::closest;
 use mesarch_types::text::{first_few, split_instance_id, split_slot};
 
 use crate::admin_request::Target;
-use crate::exit_status::usage;
+use crate::exit_status::{code, usage};
 use crate::model;
 
 /// A stack, one of its services, or one slot of that service.
@@ -97,6 +97,16 @@ pub(crate) fn author(stack: &Stack) -> &str {
     stack.revision.as_ref().map_or("", |revision| &revision.author)
 }
 
+/// Returns true if the caller is this owner. Without security, the caller owns everything.
+pub(crate) fn is_caller(operator: &Operator, owner: Option<&str>) -> bool {
+    let caller = operator.access().credential().map(|credential| credential.user());
+    owner.zip(caller).is_none_or(|(owner, caller)| owner == caller)
+}
+
+pub(crate) fn is_own_detached_run(operator: &Operator, stack: &Stack) -> bool {
+    stack.is_run && is_caller(operator, Some(author(stack)).filter(|author| !author.is_empty()))
+}
+
 /// Returns true for the stack of a `mesarch run --detach` that has ended.
 pub(crate) fn is_ended_run(stack: &Stack) -> bool {
     stack.is_run && stack.services.iter().all(|job| job.runs.last().is_some_and(|run| run.end_time.is_some()))
@@ -157,10 +167,7 @@ pub(super) fn job_label(stack: &Stack, job: &str) -> String {
 
 /// Finds a job like a service. A job of `mesarch run` has the name of its stack, and that of its tasks.
 pub(super) async fn job(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
-    if !name.contains('/')
-        && let Some(run) = stored_run(&all_stacks(operator).await?, name)?
-    {
-        let stack = model::stack(operator, &run).await?;
+    if let Some(stack) = stack_of_run(operator, name).await? {
         let job = model::first(stack.services.clone())?;
         return Ok((stack, job));
     }
@@ -172,29 +179,65 @@ pub(super) async fn job(operator: &Operator, name: &str) -> Result<(Stack, Stack
     Ok((stack, job))
 }
 
-/// Returns the stack of the `mesarch run` with this name: the active one, or else the newest.
-fn stored_run(stacks: &[Stack], name: &str) -> Result<Option<String>> {
-    // The name of a deployed job has precedence.
-    if stacks.iter().any(|stack| !stack.is_run && service_of(stack, name).is_ok_and(|found| found.is_job)) {
+/// Finds the stack of a `mesarch run` by its own name, or else by `--name`.
+async fn stack_of_run(operator: &Operator, name: &str) -> Result<Option<Stack>> {
+    if name.contains('/') {
         return Ok(None);
     }
 
-    let has_name = |job: &StackService| job.labels.get(RUN_LABEL).is_some_and(|label| label == name);
-    let (ended, active): (Vec<&Stack>, Vec<&Stack>) = stacks
-        .iter()
-        .filter(|stack| stack.is_run && (stack.name == name || stack.services.iter().any(has_name)))
-        .partition(|stack| is_ended_run(stack));
-    if active.len() > 1 {
-        let names = first_few(active.iter().map(|stack| &stack.name));
-        return Err(usage(format!(
-            "{} active jobs have the name {name:?}; use one of {names}",
-            active.len()
-        )));
+    // A script may await thousands of jobs by their printed names, so these need no list of all stacks.
+    match model::stack(operator, name).await {
+        Ok(stack) if stack.is_run && stack.name == name => return Ok(Some(stack)),
+        Err(error) if code(&error) != Some(ErrorCode::NotFound) => return Err(error),
+        _ => {}
     }
 
-    let submitted = |stack: &Stack| stack.revision.as_ref().map_or(0.0, |revision| revision.time);
-    let newest = ended.into_iter().max_by(|left, right| submitted(left).total_cmp(&submitted(right)));
-    Ok(active.first().copied().or(newest).map(|stack| stack.name.clone()))
+    let stacks = all_stacks(operator).await?;
+    match run_named(&stacks, name, |stack| is_own_detached_run(operator, stack))? {
+        Some(stack) => model::stack(operator, &stack.name).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Returns the caller's run with this `--name`: the active one, or else the newest. The default of `--name`
+/// is the program, so the runs of different users often have the same name.
+fn run_named<'a>(
+    stacks: &'a [Stack],
+    name: &str,
+    is_own: impl Fn(&Stack) -> bool,
+) -> Result<Option<&'a Stack>> {
+    let has_name = |job: &StackService| job.labels.get(RUN_LABEL).is_some_and(|label| label == name);
+    let (own, foreign): (Vec<&Stack>, Vec<&Stack>) = stacks
+        .iter()
+        .filter(|stack| stack.is_run && stack.services.iter().any(has_name))
+        .partition(|stack| is_own(stack));
+    let deployed: Vec<&Stack> = stacks
+        .iter()
+        .filter(|stack| !stack.is_run && service_of(stack, name).is_ok_and(|found| found.is_job))
+        .collect();
+
+    if own.is_empty() {
+        if deployed.is_empty() && !foreign.is_empty() {
+            let names = first_few(foreign.iter().map(|stack| format!("{} of {}", stack.name, author(stack))));
+            return Err(usage(format!("only other users have a job {name:?}; use its full name: {names}")));
+        }
+        return Ok(None);
+    }
+
+    let (ended, mut candidates): (Vec<&Stack>, Vec<&Stack>) =
+        own.into_iter().partition(|stack| is_ended_run(stack));
+    if candidates.is_empty() {
+        let submitted = |stack: &Stack| stack.revision.as_ref().map_or(0.0, |revision| revision.time);
+        candidates
+            .extend(ended.into_iter().max_by(|left, right| submitted(left).total_cmp(&submitted(right))));
+    }
+    candidates.extend(deployed);
+
+    if candidates.len() > 1 {
+        let names = first_few(candidates.iter().map(|stack| job_label(stack, name)));
+        return Err(usage(format!("{} jobs have the name {name:?}; use one of {names}", candidates.len())));
+    }
+    Ok(candidates.pop())
 }
 
 /// Returns true if `SERVICE` or `STACK_SERVICE` exists.
@@ -325,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn the_name_of_a_run_means_the_active_one_or_else_the_newest() {
+    fn the_name_of_a_run_means_the_callers_active_one_or_else_the_newest() {
         use mesarch_proto::cluster::{StackRevision, StackRun};
         let stacks =
             [(2.0, Some(5.0)), (1.0, Some(5.0)), (0.0, None), (3.0, None)].map(|(time, end_time)| Stack {
@@ -339,10 +382,25 @@ mod tests {
                 }],
                 ..Stack::default()
             });
-        assert_eq!(stored_run(&stacks[..2], "sweep").unwrap().unwrap(), "run-2");
-        assert_eq!(stored_run(&stacks[..3], "sweep").unwrap().unwrap(), "run-0");
-        assert!(stored_run(&stacks, "sweep").is_err());
-        assert_eq!(stored_run(&stacks, "run-1").unwrap().unwrap(), "run-1");
+        let find =
+            |stacks: &[Stack], foreign: &str| match run_named(stacks, "sweep", |stack| stack.name != foreign)
+            {
+                Ok(found) => found.map(|stack| stack.name.clone()).unwrap_or_default(),
+                Err(error) => error.to_string(),
+            };
+        assert_eq!(find(&stacks[..2], ""), "run-2");
+        assert_eq!(find(&stacks[..3], ""), "run-0");
+        assert!(find(&stacks, "").ends_with("use one of run-0, run-3"));
+
+        assert_eq!(find(&stacks[..3], "run-0"), "run-2");
+        assert_eq!(find(&stacks, "run-0"), "run-3");
+        assert!(find(&stacks[3..], "run-3").starts_with("only other users"));
+
+        let job = StackService { name: "sweep".into(), is_job: true, ..Default::default() };
+        let both =
+            [stacks[3].clone(), Stack { name: "shop".into(), services: vec![job], ..Stack::default() }];
+        assert!(find(&both, "").ends_with("use one of run-3, shop/sweep"));
+        assert_eq!(find(&both, "run-3"), "");
     }
 
     #[test]
