@@ -174,6 +174,10 @@ fn is_queued(job: &StackService) -> bool {
 /// Returns true if `--detach` exits without a report about the start. A single task that has room is awaited,
 /// because it is often a server whose port the user needs.
 fn leaves_to_queue(job: &StackService, tasks: u16, waited: Duration) -> bool {
+    // Until the run exists, `job stop` would find nothing to stop.
+    if job.runs.is_empty() {
+        return false;
+    }
     if job.slots.iter().any(|slot| slot.is_unplaceable) {
         return true;
     }
@@ -232,6 +236,17 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_job_is_left_to_the_queue_only_when_its_run_exists() {
+        use mesarch_proto::cluster::StackRun;
+        let run = StackRun { state: stack_run::State::Queued.into(), ..StackRun::default() };
+        let queued = StackService { runs: vec![run], ..StackService::default() };
+        for tasks in [1, 100] {
+            assert!(!leaves_to_queue(&StackService::default(), tasks, TASK_DECISION_WITHIN));
+            assert!(leaves_to_queue(&queued, tasks, TASK_DECISION_WITHIN));
+        }
+    }
 
     #[test]
     fn every_task_name_gives_a_dns_label() {
