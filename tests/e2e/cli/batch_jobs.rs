@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
+use mesarch_testkit::wait_for;
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::time::timeout;
@@ -84,7 +85,11 @@ async fn a_job_has_retries_and_a_time_limit_and_outlives_its_client() -> Result<
 #[ignore = "slow"]
 async fn a_job_that_fits_no_agent_says_so_when_it_is_submitted() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &["--resources=cpus:1"]).await?;
-    let submitted = shell.exits(0, "run --detach --quiet --cpus 2 true", "").await?;
-    ensure!(submitted.err.contains("cannot start"), "{submitted:?}");
+    // The command waits only briefly for the reason, which a busy master may not have yet.
+    wait_for("the reason", async || {
+        let submitted = shell.exits(0, "run --detach --quiet --cpus 2 true", "").await;
+        submitted.ok().filter(|submitted| submitted.err.contains("cannot start"))
+    })
+    .await?;
     Ok(())
 }

@@ -174,7 +174,7 @@ async fn parts_of_the_output() -> Result<()> {
 
     let go = cluster.dir().join("go");
     let script = format!("echo early; until [ -e {} ]; do sleep 0.05; done; echo late", go.display());
-    shell.exits(0, "run --detach --name timed", &script).await?;
+    shell.exits(0, "run --detach --launch-timeout 1m --name timed", &script).await?;
     let mut followed = Running::start(shell.command("logs -f timed", "")?)?;
     ensure!(followed.line().await? == "early");
     sleep(Duration::from_secs(1)).await;

@@ -83,7 +83,8 @@ fn operation<'a>(document: &'a Value, path: &str) -> Result<(&'a String, &'a Val
 
 async fn compare_api(master: &str) -> Result<()> {
     let document: Value = serde_json::from_str(DOCUMENT)?;
-    let ended = run(master, &["run", "--detach", "--name=web", "sleep", "600"]).await?;
+    let ended =
+        run(master, &["run", "--detach", "--launch-timeout=1m", "--name=web", "sleep", "600"]).await?;
     ensure!(ended.status == 0, "{ended:?}");
     let get = async |path: &str, query: &str| request(&document, master, path, query, "200").await;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();

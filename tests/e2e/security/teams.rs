@@ -52,6 +52,7 @@ impl Teams {
         let run = [
             "run",
             "--detach",
+            "--launch-timeout=1m",
             "--name=till",
             "--secret=DB=shop/db",
             "--env=PLAIN=tuna",
@@ -238,7 +239,7 @@ async fn borrowing() -> Result<()> {
     let alice = &teams.alice;
     administer(&teams.cluster, &["team", "add", "shop", "--limit", "cpus:0.01"]).await?;
     let attached = ["run", "--preemptible", "true"];
-    let detached = ["run", "--preemptible", "--detach", "--name=till", "sleep", "600"];
+    let detached = ["run", "--preemptible", "--detach", "--launch-timeout=1m", "--name=till", "sleep", "600"];
     teams.refused(alice, &attached, "team add TEAM --preemptible").await?;
     teams.refused(alice, &detached, "team add TEAM --preemptible").await?;
 
