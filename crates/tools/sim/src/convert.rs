@@ -196,6 +196,10 @@ pub(crate) fn report(message: agent::ToMaster) -> Option<FromAgent> {
             framework: key.framework,
             task: key.task,
             launch: key.launch,
+            reason: match update.body {
+                agent::Body::Executor(_) => None,
+                agent::Body::Agent { reason, .. } => reason,
+            },
             status: match update.body {
                 agent::Body::Executor(status) => status,
                 _ => TaskStatus::default().encode_to_vec().into(),
@@ -204,7 +208,6 @@ pub(crate) fn report(message: agent::ToMaster) -> Option<FromAgent> {
             latest,
             uuid: update.uuid,
             source: Source::Executor,
-            reason: None,
         }])),
         agent::ToMaster::Forgot { key, uuid } => {
             let acknowledged = vec![(key.framework, key.task, key.launch, uuid)];
