@@ -148,7 +148,8 @@ pub fn pull_task(stack: &Stack, template: &Template) -> Vec<u8> {
 /// instances alone.
 fn compose_labels(stack: &Stack, launch: &InstanceLaunch) -> [v1::Parameter; 4] {
     let of_one_off = service_of_one_off(&launch.service);
-    let number = launch.slot.shown_number().to_string();
+    // Compose counts containers from 1, also those of jobs.
+    let number = launch.slot.number.to_string();
     let labels = [
         ("project", &*stack.name),
         ("service", of_one_off.unwrap_or(&launch.service)),
