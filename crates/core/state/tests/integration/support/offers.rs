@@ -94,6 +94,8 @@ impl Driver {
         let dynamic = |one: &Resource| one.to_string().contains(",op)") && !one.is_persistent();
         let volume = pick_of(Resource::is_persistent);
         let conversion = match (a.wrapping_add(number) % 8, volume) {
+            // No reservation can name a preemptible role.
+            (0, _) if role.is_preemptible() => Conversion::Reserve(resources("cpus(eng,op):1")),
             (0, _) => Conversion::Reserve(resources(&format!("cpus({role},op):{}", 1 + b % 3))),
             (1, _) => Conversion::Unreserve(pick_of(dynamic).map(one).unwrap_or_default()),
             (2, Some(volume)) => Conversion::Destroy(one(volume)),
