@@ -392,7 +392,7 @@ impl View {
         messages
     }
 
-    fn slot_on(&self, service: &ServiceRow, id: SlotId, agent: Option<&AgentId>) -> StackSlot {
+    fn slot_on(&self, id: SlotId, agent: Option<&AgentId>) -> StackSlot {
         StackSlot {
             slot: id.shown_number(),
             run: id.run,
@@ -464,7 +464,7 @@ impl View {
             ports: instance.ports.iter().copied().map(u32::from).collect(),
             failures: slot.map_or(0, |slot| slot.failures),
             is_awaited,
-            ..self.slot_on(service, instance.slot, Some(&instance.agent))
+            ..self.slot_on(instance.slot, Some(&instance.agent))
         }
     }
 
@@ -499,7 +499,6 @@ impl View {
                 Some((WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart, _))
             ),
             ..self.slot_on(
-                service,
                 id,
                 slot.agent
                     .as_ref()
