@@ -511,6 +511,38 @@ async fn a_member_does_her_daily_work_and_another_team_sees_nothing_of_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn a_member_follows_a_job_that_waits_for_a_victim() -> Result<()> {
+    let teams = Teams::start().await?;
+    administer(&teams.cluster, &["team", "add", "blog", "--agent-network", "--preemptible"]).await?;
+    let shows = async |arguments: &[&str], text: &str| {
+        wait_for(text, async || {
+            teams.allowed(&teams.bob, arguments).await.ok().filter(|out| out.contains(text))
+        })
+        .await
+    };
+    let state: Value = serde_json::from_str(&teams.get(&teams.bob, MachineRole::Agent, "/state").await?.1)?;
+    let all_cpus = format!("--cpus={}", state["resources"]["cpus"].as_f64().context("the agent's CPUs")?);
+
+    let release = teams.cluster.dir().join("release");
+    let script =
+        format!("trap '' TERM; echo trapped; until test -e {}; do sleep 0.1; done", release.display());
+    let borrow = ["run", "--detach", "--preemptible", "--name=victim", &all_cpus, "sh", "-c", &script];
+    teams.allowed(&teams.bob, &borrow).await?;
+    shows(&["logs", "victim"], "trapped").await?;
+
+    let run = ["run", "--retries=0", "--name=urgent", "sh", "-c", "echo answer $((6 * 7))"];
+    let read_while_blocked = async {
+        shows(&["job", "status", "urgent", "-o", "json"], "framework_id").await?;
+        teams.allowed(&teams.bob, &["job", "logs", "urgent"]).await?;
+        std::fs::write(&release, "").context("cannot end the victim")
+    };
+    let (output, ()) = tokio::try_join!(teams.allowed(&teams.bob, &run), read_while_blocked)?;
+    ensure!(output.contains("answer 42"), "{output}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_read_only_user_changes_nothing_and_acls_that_defeat_teams_are_reported() {
     read_only().await.unwrap();
 }

@@ -1,5 +1,7 @@
 //! Applies the ACLs to the requests of operators and executors.
 
+use std::io::ErrorKind;
+
 use bytes::Bytes;
 use mesarch_agent_core::{FrameworkSpec, Run};
 use mesarch_containers::users;
@@ -67,21 +69,31 @@ impl HandlerContext {
         permissions::check_owners(&self.caller, action, &owners).map_err(forbidden)
     }
 
-    /// Checks the access to a file in a sandbox.
+    /// Checks the access to a file in a sandbox. A sandbox that does not exist is "not found" for every user.
     pub(crate) async fn check_sandbox(&self, path: &str) -> Authorized {
         if self.caller.permissions.allows_all(Action::AccessSandbox) {
             return Ok(());
         }
 
+        permissions::check_quorum(&self.caller).map_err(forbidden)?;
+
         let mut owners = Vec::new();
         if let Some(sandbox) = files::sandbox_of(&self.startup_info, path) {
+            // The disk comes first. Otherwise a run that starts in between would look like a forgotten run.
+            let facts = self.startup_info.clone();
+            let location = sandbox.clone();
+            let user_id = self.blocking(move || Ok(location.owner(&facts.work_dir))).await?;
             owners = self.owners(|run| sandbox.may_be_of(self.startup_info.id().as_ref(), run)).await?;
-            // Sandboxes last much longer than the agent remembers their runs.
+
             if owners.is_empty() {
-                let facts = self.startup_info.clone();
+                // The launch may be on its way, or wait for room. A refusal would make its reader give up.
+                if user_id.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound) {
+                    return Err(files::FileError::NotFound.into());
+                }
+
+                // Sandboxes last much longer than the agent remembers their runs.
                 let teams = self.caller.permissions.rights().teams.clone();
-                let find =
-                    move || Ok(sandbox.owner(&facts.work_dir).ok().and_then(|id| team_with_id(teams, id)));
+                let find = move || Ok(user_id.ok().and_then(|id| team_with_id(teams, id)));
                 owners.extend(self.blocking(find).await?);
             }
         }

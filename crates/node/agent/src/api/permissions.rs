@@ -143,7 +143,7 @@ pub(crate) fn is_own_container(caller: &Caller, action: Action, root: &str) -> R
 }
 
 /// Names the cause if the caller may only diagnose. The ACLs would refuse the request too.
-fn check_quorum(caller: &Caller) -> Result<(), Forbidden> {
+pub(crate) fn check_quorum(caller: &Caller) -> Result<(), Forbidden> {
     if caller.permissions.is_only_diagnosis() { Err(Forbidden::NoQuorum) } else { Ok(()) }
 }
 
