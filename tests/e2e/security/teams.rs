@@ -532,7 +532,9 @@ async fn a_member_follows_a_job_that_waits_for_a_victim() -> Result<()> {
 
     let run = ["run", "--retries=0", "--name=urgent", "sh", "-c", "echo answer $((6 * 7))"];
     let read_while_blocked = async {
-        shows(&["job", "status", "urgent", "-o", "json"], "framework_id").await?;
+        let jobs = shows(&["job", "list"], "run-urgent-").await?;
+        let job = jobs.split_whitespace().find(|word| word.starts_with("run-urgent-")).context("the job")?;
+        shows(&["stack", "status", job, "-o", "json"], "wait for preempted tasks").await?;
         teams.allowed(&teams.bob, &["job", "logs", "urgent"]).await?;
         std::fs::write(&release, "").context("cannot end the victim")
     };

@@ -11,6 +11,7 @@ use mesarch_proto::{
     fields,
 };
 use mesarch_services_core::{check_text, explain, next_run, restart_time};
+use mesarch_state::model::Executor;
 use mesarch_state::model::stack::{
     Event, EventKind, Instance, Revision, Run, RunState, Service, Slot, SlotId, VolumeUse, WaitReason,
 };
@@ -451,6 +452,11 @@ impl View {
             _ if is_launching && service.spec.template.image().is_some() && has_hanging_engine => {
                 format!("its program has not started, and the Docker Engine of {host} does not answer")
             }
+            _ if task.is_some_and(|task| task.state == TaskState::Staging)
+                && self.has_victims(&instance.agent) =>
+            {
+                format!("its program has not started; it may wait for preempted tasks on {host} to end")
+            }
             _ if is_launching => {
                 "its program has not started; its agent may download files or pull the image".to_owned()
             }
@@ -466,6 +472,14 @@ impl View {
             is_awaited,
             ..self.slot_on(instance.slot, Some(&instance.agent))
         }
+    }
+
+    /// Returns true if preempted work still uses resources of the agent.
+    fn has_victims(&self, agent: &AgentId) -> bool {
+        let keys = self.state.agent(agent).into_iter().flat_map(|known| known.tasks.iter());
+        let mut tasks = keys.filter_map(|(framework, id)| self.state.task(framework, id));
+        tasks.any(|task| task.is_victim() && !task.state.is_terminal())
+            || self.state.executors_on(agent).any(Executor::is_victim)
     }
 
     fn empty_slot_message(
