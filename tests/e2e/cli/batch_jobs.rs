@@ -37,7 +37,11 @@ async fn failed_indexes_are_named_read_and_repeated() -> Result<()> {
     std::fs::write(&fixed, "")?;
     let repeated = shell.out("job run sweep --failed").await?;
     ensure!(repeated.lines().count() == 3, "{repeated}");
-    shell.shows("job status sweep", &["run 2 succeeded", "succeeded: 0-9"]).await
+    shell.shows("job status sweep", &["run 2 succeeded", "succeeded: 0-9"]).await?;
+
+    let other = shell.exits(0, "job run sweep -- echo other", "").await?;
+    ensure!(other.err.contains("the command succeeded") && !other.err.contains("run 1"), "{other:?}");
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -8,6 +8,7 @@ use anyhow::{Context, Result};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{RunQuery, Stack, StackRun, StackService, Task, run_task, stack_run::State};
 use mesarch_proto::stack::{ChangeReply, Run};
+use mesarch_types::text::service_of_one_off;
 
 use super::follower::{Follower, check_active};
 use super::lookup::{job_label, service_of};
@@ -137,7 +138,12 @@ pub(super) fn run_of(job: &StackService, number: u32) -> Result<&StackRun> {
 /// Says how a run has ended. Fails with the status of its first failed task unless it has succeeded.
 pub(super) async fn report_end(operator: &Operator, stack: &Stack, job: &str, run: &StackRun) -> Result<()> {
     let subject = if stack.is_run { stack.name.as_str() } else { job };
-    let result = format!("{subject}: run {} {}", run.number, run.state());
+    // Another command does not count as a run of its job.
+    let result = if service_of_one_off(job).is_some() {
+        format!("{}/{job}: the command {}", stack.name, run.state())
+    } else {
+        format!("{subject}: run {} {}", run.number, run.state())
+    };
     if run.state() == State::Succeeded {
         eprint(&result);
         return Ok(());
