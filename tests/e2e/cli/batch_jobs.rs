@@ -65,7 +65,8 @@ async fn a_large_array_is_submitted_at_once_and_awaited_through_a_failover() -> 
     cluster.kill_leader().await?;
     cluster.wait_for_leader().await?;
 
-    shell.out(&format!("job cancel {job}")).await?;
+    let stopped = shell.out(&format!("job cancel {job}")).await?;
+    ensure!(stopped.contains(&format!("{job}: stopped run 1")) && !stopped.contains("revision"), "{stopped}");
     while !next_message().await?.contains("10000 stopped") {}
     ensure!(waiting.wait().await? == 125);
     Ok(())

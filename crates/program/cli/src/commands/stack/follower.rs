@@ -5,14 +5,14 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
-    ErrorCode, Freshness, Kind, NameRequest, Stack, StackService, stack::State, stack_service::Rollout,
-    stack_slot,
+    ErrorCode, Freshness, Kind, NameRequest, Stack, StackService, stack::State, stack_event,
+    stack_service::Rollout, stack_slot,
 };
 use mesarch_proto::stack::ChangeReply;
 use mesarch_types::text::first_few;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::lookup::{label, lacks_agents, revision, service_of};
+use super::lookup::{job_label, label, lacks_agents, revision, service_of};
 use super::progress::Progress;
 use super::readiness::{WaitLimits, is_ready};
 use crate::commands::status::sentence;
@@ -157,7 +157,12 @@ impl Wait {
                 } else {
                     Some(follower.next_existing().await?)
                 };
-                let Some(stack) = stack else { return print_line(&format!("removed the stack {name}")) };
+                let Some(mut stack) = stack else { return print_line(&format!("removed the stack {name}")) };
+                // A stopped run fails the rollout that waits for it, but the stop itself has succeeded.
+                if matches!(goal, Goal::RunsEnded { .. }) {
+                    stack.events.retain(|event| event.r#type() != stack_event::Type::Progress);
+                }
+
                 progress.print(follower.operator, &stack).await?;
                 if let Some(result) = goal.result(&stack, reply.revision)? {
                     return print_line(&result);
@@ -259,7 +264,7 @@ impl Goal<'_> {
                 if is_active || is_stopping {
                     return Ok(None);
                 }
-                Ok(Some(format!("{job}: stopped run {}", first_few(runs))))
+                Ok(Some(format!("{}: stopped run {}", job_label(stack, job), first_few(runs))))
             }
         }
     }
