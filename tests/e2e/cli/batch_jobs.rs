@@ -88,6 +88,16 @@ async fn a_job_has_retries_and_a_time_limit_and_outlives_its_client() -> Result<
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn job_logs_fails_if_the_output_is_gone() -> Result<()> {
+    let (_cluster, shell) = cluster(1, 1, &[]).await?;
+    shell.exits(0, "run --name tidy --retries 0", "rm stdout").await?;
+    let logs = shell.exits(1, "job logs tidy --stdout", "").await?;
+    ensure!(logs.err.contains("the output is incomplete"), "{logs:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn a_job_that_fits_no_agent_says_so_when_it_is_submitted() -> Result<()> {
     let (_cluster, shell) = cluster(1, 1, &["--resources=cpus:1"]).await?;
     // The command waits only briefly for the reason, which a busy master may not have yet.

@@ -276,6 +276,7 @@ async fn print_logs(operator: &Operator, name: &RunName, state: State, selection
     }
 
     let mut copies = Copies::new(operator, &stack, selection);
+    copies.requires_output = true;
     copies.has_prefix = report.run.as_ref().and_then(|run| run.tasks).is_some_and(|counts| counts.total > 1);
     copies.copy_in_order(report.tasks.iter().filter_map(|task| task.instance.as_ref())).await;
     ensure!(copies.finish().await, "the output is incomplete");

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use futures::{StreamExt, future::try_join_all, stream};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{Kind, Stack, StackSlot, Task, stack_event::Type, stack_slot::State};
@@ -65,6 +65,8 @@ pub(super) struct Copies {
     pub(super) selection: Selection,
     /// Puts `SERVICE.SLOT` before each line.
     pub(super) has_prefix: bool,
+    /// Makes it an error if the agent or the sandbox of an ended task is gone.
+    pub(super) requires_output: bool,
     /// Ended tasks for the next update, by id. The history of their framework may no longer have them.
     pub(super) located: BTreeMap<String, Task>,
     /// Tells the copiers of each task that it has ended.
@@ -83,6 +85,7 @@ impl Copies {
             framework_id: stack.framework_id.clone(),
             selection,
             has_prefix: false,
+            requires_output: false,
             located: BTreeMap::new(),
             ends: BTreeMap::new(),
             postponed: BTreeSet::new(),
@@ -154,6 +157,7 @@ impl Copies {
                     "{}: no output, because its agent {} is unreachable or was removed",
                     task.id, task.hostname
                 ));
+                self.is_complete &= !self.requires_output;
                 continue;
             }
 
@@ -201,10 +205,12 @@ impl Copies {
         if !is_live {
             let ends = silent.ask(task, try_join_all(copiers.iter_mut().map(Copier::seek))).await?;
             if model::has_ended(task) && ends.iter().all(Option::is_none) {
-                eprint(&format!(
-                    "{}: no output, because it never started, or {} has deleted its sandbox",
-                    task.id, task.hostname
-                ));
+                let reason = format!(
+                    "no output, because it never started, or {} has deleted its sandbox",
+                    task.hostname
+                );
+                ensure!(!self.requires_output, "{reason}");
+                eprint(&format!("{}: {reason}", task.id));
             }
         }
         Ok(copiers)
