@@ -1,6 +1,6 @@
 //! Finds the work that waits, and the cause of each wait.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use mesarch_allocator::smallest_offer;
 use mesarch_proto::cluster::{
@@ -14,7 +14,7 @@ use mesarch_state::{
         stack::{Run, Stack, WaitReason},
     },
 };
-use mesarch_types::{FrameworkId, Millis, Quantities, Role, Wait, WallMillis, is_allocatable};
+use mesarch_types::{AgentId, FrameworkId, Millis, Quantities, Role, Wait, WallMillis, is_allocatable};
 
 use super::RankedEntry;
 use crate::{
@@ -24,6 +24,9 @@ use crate::{
     stacks::runs,
     view::wall_time,
 };
+
+/// Work that more agents can take competes everywhere: a demand names only some agents of a large cluster.
+const COMPARED_AGENTS_MAX: usize = 100;
 
 /// A run, a service, or a framework in one role.
 struct WaitingWork<'a> {
@@ -36,6 +39,8 @@ struct WaitingWork<'a> {
     /// True if the tasks start only together.
     is_gang: bool,
     size: Quantities,
+    /// The agents that the stack's demand names for this work.
+    agents: Option<&'a BTreeSet<AgentId>>,
     /// The most severe reason of a stack's slots.
     reason: Option<WaitReason>,
     /// The leader's record of a long wait or a hold.
@@ -71,7 +76,8 @@ pub(super) fn entries(state: &State, allocation: &AllocationHealth) -> Vec<Ranke
             expired_holds: work.record.map_or(0, |wait| wait.expired_holds),
             ..QueueEntry::default()
         };
-        entries.push(RankedEntry { rank, role: work.role.clone(), entry });
+        let agents = work.agents.filter(|agents| agents.len() <= COMPARED_AGENTS_MAX).cloned();
+        entries.push(RankedEntry { rank, role: work.role.clone(), agents, entry });
     }
     entries
 }
@@ -113,9 +119,9 @@ fn of_slots<'a>(
     }
 
     let framework = state.framework(&stack.framework)?;
-    let is_declared =
-        framework.demand.as_ref().is_some_and(|demand| demand.service == name && demand.slot.run == number);
-    let record = if is_declared { framework.waits.get(&stack.role) } else { None };
+    let declared =
+        framework.demand.as_deref().filter(|demand| demand.service == name && demand.slot.run == number);
+    let record = declared.and(framework.waits.get(&stack.role));
     let since = match run {
         Some(run) if run.is_queued() => run.start_time,
         _ => {
@@ -138,6 +144,7 @@ fn of_slots<'a>(
         tasks: Some(tasks),
         is_gang: run.is_some_and(|run| run.tasks.is_gang),
         size: spec.template.resources.clone(),
+        agents: declared.and_then(|declared| declared.demand.agents.as_ref()),
         reason: waits.iter().map(|(reason, _)| *reason).max_by_key(|reason| reason.severity()),
         record,
     })
@@ -168,6 +175,7 @@ fn of_framework<'a>(
         tasks: None,
         is_gang: false,
         size: size.cloned().unwrap_or_default(),
+        agents: None,
         reason: None,
         record,
     })

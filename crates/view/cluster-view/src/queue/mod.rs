@@ -9,12 +9,15 @@
 
 mod collect;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::cluster::{Queue, QueueEntry, QueueRequest, queue_entry::Cause};
-use mesarch_types::Role;
+use mesarch_types::{AgentId, Role};
 
-use crate::{FrameworkRow, Health, View, amounts::Kind};
+use crate::{
+    FrameworkRow, Health, View,
+    amounts::{Amounts, Kind},
+};
 
 /// Maximum number of entries in an answer.
 const ENTRIES_MAX: usize = 2000;
@@ -24,7 +27,23 @@ struct RankedEntry {
     /// `None` if the entry is blocked, or the leader has not reported it.
     rank: Option<usize>,
     role: Role,
+    /// The only agents that can take the work; `None` if they are many or unknown.
+    agents: Option<BTreeSet<AgentId>>,
     entry: QueueEntry,
+}
+
+impl RankedEntry {
+    /// Returns true if an earlier entry wants the same quota or the same agents. Borrowers compete only with
+    /// each other, and an entry at its quota limit only with its own team.
+    fn is_behind(&self, earlier: &Self) -> bool {
+        if self.role.is_preemptible() != earlier.role.is_preemptible() {
+            return false;
+        }
+        if self.entry.cause() == Cause::Quota || earlier.entry.cause() == Cause::Quota {
+            return self.role.top_level() == earlier.role.top_level();
+        }
+        self.agents.as_ref().zip(earlier.agents.as_ref()).is_none_or(|(own, other)| !own.is_disjoint(other))
+    }
 }
 
 impl View {
@@ -51,8 +70,7 @@ impl View {
         });
 
         let mut visible = Vec::new();
-        for (index, ahead) in competitors_ahead(&all).into_iter().enumerate() {
-            let ranked = &all[index];
+        for (index, ranked) in all.iter().enumerate() {
             if self.framework(&ranked.entry.framework_id).is_none() {
                 continue;
             }
@@ -60,8 +78,9 @@ impl View {
             let mut entry = ranked.entry.clone();
             if ranked.rank.is_some() {
                 entry.position = Some(index as u32 + 1);
+                let ahead = all[..index].iter().rfind(|earlier| ranked.is_behind(earlier));
                 (entry.behind, entry.behind_framework_id) = match ahead {
-                    Some(ahead) => self.name_and_id(&all[ahead].entry),
+                    Some(ahead) => self.name_and_id(&ahead.entry),
                     None => self.largest_running_work(ranked),
                 };
             }
@@ -82,52 +101,82 @@ impl View {
     fn largest_running_work(&self, ranked: &RankedEntry) -> (String, String) {
         let needs_gpus = ranked.entry.resources.get("gpus").is_some_and(|gpus| *gpus > 0.0);
         let kind = if needs_gpus { Kind::Gpus } else { Kind::Cpus };
-        let used = |row: &FrameworkRow| row.usage.used[kind];
 
         let is_at_limit = ranked.entry.cause() == Cause::Quota;
         let competes = |role: &Role| {
             (ranked.role.is_preemptible() || !role.is_preemptible())
                 && (!is_at_limit || role.top_level() == ranked.role.top_level())
         };
-        let largest = self
-            .frameworks
-            .iter()
-            .filter(|row| used(row) > 0.0 && row.framework.spec.roles.iter().any(competes))
-            .max_by(|one, other| used(one).total_cmp(&used(other)));
 
-        if self.shows_hidden_load() && !is_at_limit {
-            let all = self.totals().usage.used;
-            let hidden = self.frameworks.iter().fold(all, |rest, row| rest.without(row.usage.used));
-            if hidden.rounded(kind) > largest.map_or(0.0, used) {
-                return ("tasks of other teams".to_owned(), String::new());
+        // A quota counts the tasks on all agents.
+        let (users, hidden) = match &ranked.agents {
+            Some(agents) if !is_at_limit => self.use_of_agents(agents),
+            _ => self.use_of_cluster(),
+        };
+        let largest = users
+            .into_iter()
+            .map(|(row, used)| (row, used[kind]))
+            .filter(|(row, used)| *used > 0.0 && row.framework.spec.roles.iter().any(competes))
+            .max_by(|(_, one), (_, other)| one.total_cmp(other));
+
+        if self.shows_hidden_load()
+            && !is_at_limit
+            && hidden.rounded(kind) > largest.map_or(0.0, |(_, used)| used)
+        {
+            return ("tasks of other teams".to_owned(), String::new());
+        }
+        match largest {
+            Some((row, _)) if row.framework.id.as_str() == ranked.entry.framework_id => {
+                // The tasks of a stack may belong to another of its services.
+                let whose = if row.name == ranked.entry.name { "its own" } else { "its stack's" };
+                (format!("{whose} tasks"), row.framework.id.to_string())
+            }
+            Some((row, _)) => (format!("tasks of {}", row.name), row.framework.id.to_string()),
+            None => (String::new(), String::new()),
+        }
+    }
+
+    /// Returns what each visible framework uses, and the hidden rest.
+    fn use_of_cluster(&self) -> (Vec<(&FrameworkRow, Amounts)>, Amounts) {
+        let all = self.totals().usage.used;
+        let hidden = self.frameworks.iter().fold(all, |rest, row| rest.without(row.usage.used));
+        (self.frameworks.iter().map(|row| (row, row.usage.used)).collect(), hidden)
+    }
+
+    /// Returns what each visible framework uses on these agents, and the hidden rest.
+    fn use_of_agents(&self, agents: &BTreeSet<AgentId>) -> (Vec<(&FrameworkRow, Amounts)>, Amounts) {
+        let mut all = Amounts::default();
+        let mut users = BTreeMap::<&str, (&FrameworkRow, Amounts)>::new();
+        for agent in agents.iter().filter_map(|id| self.agent(id.as_str())) {
+            all += agent.usage.used;
+            for ((framework, _), held) in &*agent.agent.shown_used() {
+                let Some(row) = self.framework(framework.as_str()) else { continue };
+                let (_, used) =
+                    users.entry(row.framework.id.as_str()).or_insert_with(|| (row, Amounts::default()));
+                *used += Amounts::of(held);
             }
         }
-        largest
-            .map(|row| (format!("tasks of {}", row.name), row.framework.id.to_string()))
-            .unwrap_or_default()
+
+        let hidden = users.values().fold(all, |rest, (_, used)| rest.without(*used));
+        (users.into_values().collect(), hidden)
     }
 }
 
-/// Returns for each entry the index of the nearest earlier one that competes with it. Borrowers compete only
-/// with each other, and an entry at its quota limit only with its own team.
-fn competitors_ahead(entries: &[RankedEntry]) -> Vec<Option<usize>> {
-    let mut last_borrower = None;
-    let mut last_below_limit = None;
-    let mut last_of_team = BTreeMap::new();
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    let mut ahead = Vec::new();
-    for (index, RankedEntry { role, entry, .. }) in entries.iter().enumerate() {
-        if role.is_preemptible() {
-            ahead.push(last_borrower.replace(index));
-            continue;
-        }
-
-        let of_team = last_of_team.insert(role.top_level(), index);
-        if entry.cause() == Cause::Quota {
-            ahead.push(of_team);
-        } else {
-            ahead.push(last_below_limit.replace(index).max(of_team));
-        }
+    #[test]
+    fn entries_for_different_agents_compete_only_for_quota() {
+        let on = |agent: &str, cause: Cause| RankedEntry {
+            rank: None,
+            role: "eng".into(),
+            agents: Some([AgentId::from(agent)].into()),
+            entry: QueueEntry { cause: cause.into(), ..QueueEntry::default() },
+        };
+        let first = on("node1", Cause::Room);
+        assert!(on("node1", Cause::Room).is_behind(&first));
+        assert!(!on("node2", Cause::Room).is_behind(&first));
+        assert!(on("node2", Cause::Quota).is_behind(&first));
     }
-    ahead
 }

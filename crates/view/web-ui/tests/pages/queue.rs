@@ -7,11 +7,11 @@ use mesarch_cluster_view::OfferOrder;
 use mesarch_proto::cluster::{QueueEntry, problem::Code};
 use mesarch_state::{
     Command,
-    command::{RecordWaits, ServiceAction, SetQuota},
+    command::{OfferRequest, RecordWaits, ServiceAction, SetQuota, SlotDemand, StepStack},
     model::stack::{ServiceSpec, SlotId, WaitReason},
 };
 use mesarch_types::{
-    Millis, Quota, Wait,
+    Demand, Millis, Quota, Wait,
     acl::{Acls, Permissions},
     team::{Rights, Team},
 };
@@ -75,6 +75,29 @@ fn an_entry_is_behind_the_work_with_which_it_competes() {
         "4 d room: tasks of secret-etl",
     ];
     assert_eq!(lines(&browser(&cluster, None, &["a", "b", "c", "d"])), expected);
+}
+
+#[test]
+fn a_job_is_behind_the_tasks_on_its_agents() {
+    let mut shop = Shop::new(job(None), false);
+    let [near, far] = ["node2", "node3"].map(|host| shop.cluster.agent(host, "z", "cpus:2;mem:1024"));
+    let [small, large] = ["small", "large"].map(|name| shop.cluster.framework(name, "u", "web"));
+    shop.cluster.launch(&small, &near, &["a".into()], None);
+    shop.cluster.launch(&large, &far, &["b".into(), "c".into()], None);
+
+    shop.act([ServiceAction::StartRun(None)]);
+    let demand = Demand { agents: Some([near].into()), ..Demand::one_task("cpus:2".parse().unwrap()) };
+    let declared = SlotDemand { service: "web".into(), slot: SlotId::of_task(1, 0), demand };
+    let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared))));
+    shop.step(StepStack { offers, ..Default::default() });
+
+    assert_eq!(lines(&browser(&shop.cluster, None, &["shop"])), ["1 shop/web room: tasks of small"]);
+}
+
+#[test]
+fn work_that_fills_the_cluster_is_behind_its_own_tasks() {
+    let browser = browser(&full_cluster(&[]), None, &["secret-etl"]);
+    assert_eq!(lines(&browser), ["1 secret-etl room: its own tasks"]);
 }
 
 #[test]

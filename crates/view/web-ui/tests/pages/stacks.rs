@@ -131,7 +131,7 @@ impl Shop {
         self.cluster.operate("ann", Command::ChangeStack(change));
     }
 
-    fn step(&mut self, step: StepStack) {
+    pub(crate) fn step(&mut self, step: StepStack) {
         let version = self.cluster.state.stack("shop").expect("created").version;
         let outcome =
             self.cluster.apply(Command::StepStack(StepStack { stack: "shop".into(), version, ..step }));
