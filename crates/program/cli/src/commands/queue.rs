@@ -25,11 +25,11 @@ const COLUMNS: [(&str, Style); 9] = [
     ("POS", Style::Number),
     ("NAME", Style::Exact),
     ("TYPE", Style::Exact),
-    ("ROLE", Style::Flexible),
+    ("ROLE", Style::Exact),
     ("WAITED", Style::Number),
     ("TASKS", Style::Number),
     ("SIZE", Style::Exact),
-    ("BEHIND", Style::Flexible),
+    ("BEHIND", Style::Exact),
     ("REASON", Style::Exact),
 ];
 
@@ -102,4 +102,18 @@ fn row(entry: &QueueEntry, now: f64) -> Vec<String> {
         entry.reason.clone(),
     ];
     cells.map(or_dash).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pipe_gets_the_whole_role_and_blocker() {
+        let (role, behind) = ("blog/preemptible", "tasks of run-fill-0123");
+        let entry = QueueEntry { role: role.into(), behind: behind.into(), ..QueueEntry::default() };
+        let pipe = Screen { width: 40, has_colors: false, is_terminal: false };
+        let text = show(&Queue { entries: vec![entry], ..Queue::default() }, pipe);
+        assert!(text.contains(role) && text.contains(behind), "{text}");
+    }
 }
