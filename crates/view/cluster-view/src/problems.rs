@@ -358,7 +358,7 @@ impl View {
                 format!("Stack {name} is not in the restored backup"),
                 "Instances that still run continue, but none is replaced, Traefik and DNS do not list them, and an agent that restarts loses their routes",
                 format!(
-                    "`mesarch stack deploy` with its file replaces them; a detached run just finishes. `mesarch teardown {id}` kills them"
+                    "`mesarch stack deploy` with its file replaces them, and `mesarch teardown {id}` kills them. `mesarch job` does not know its jobs, and their queued tasks are lost: submit those again"
                 ),
             ),
             Code::FrameworkDisconnected => problem(

@@ -41,8 +41,10 @@ impl StackRow {
         !self.stack.is_detached_run && !self.stack.is_removing
     }
 
+    /// A paused detached run counts too: it does not end until somebody resumes it.
     fn unwanted_pause(&self) -> Option<Pause> {
-        self.stack.pause.filter(|pause| *pause != Pause::User && self.is_monitored())
+        let is_over = self.stack.is_removing || (self.stack.is_detached_run && self.stack.has_ended());
+        self.stack.pause.filter(|pause| *pause != Pause::User && !is_over)
     }
 
     fn services_with(&self, code: Code) -> impl Iterator<Item = &ServiceRow> {
@@ -242,14 +244,18 @@ fn lost_redundancy(name: &str, service: &ServiceRow, point: &SinglePoint) -> Pro
 }
 
 fn of_pause(rows: &[StackRow], pause: Pause) -> Option<Problem> {
-    let paused = rows.iter().filter(|row| row.unwanted_pause() == Some(pause));
-    let names: Vec<&str> = paused.map(|row| &*row.stack.name).collect();
+    let mut paused = rows.iter().filter(|row| row.unwanted_pause() == Some(pause));
+    let names: Vec<&str> = paused.clone().map(|row| &*row.stack.name).collect();
     let (cause, name) = match names[..] {
         [] => return None,
         [name] => (format!("Stack {name} is {pause}"), name),
         _ => (format!("Stacks {} are {pause}", first_few(&names)), "NAME"),
     };
-    let remedy = format!("Deploy the newest file, or run `mesarch stack resume {name}`");
+    let remedy = if paused.all(|row| row.stack.is_detached_run) {
+        format!("Run `mesarch stack resume {name}`")
+    } else {
+        format!("Deploy the newest file, or run `mesarch stack resume {name}`")
+    };
     let found =
         problem(Code::StackPaused, cause, "No failed instance is replaced, and no job starts", remedy);
     Some(about(found, Kind::Stack, names, None))

@@ -14,6 +14,7 @@ use mesarch_proto::{
 use mesarch_state::{
     Command, Outcome,
     command::{ServiceAction::*, *},
+    model::Connection,
     model::stack::{
         Condition, JobSpec, Overlap, Pause, Port, Revision, RunState, ServiceSpec, SlotId, StopReason,
         VolumeUse, WaitReason,
@@ -425,6 +426,32 @@ fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
             shop.view_after(0).resolve(&named(Kind::Framework, "shop")).unwrap().frameworks.remove(0);
         assert_eq!((framework.is_stack, framework.is_run), (true, is_detached_run));
     }
+}
+
+#[test]
+fn a_detached_run_that_a_restore_has_paused_is_a_problem() {
+    let mut shop = Shop::new(job(None), true);
+    shop.act([StartRun(None)]);
+    shop.change(StackChange::Pause(Pause::Restore));
+    assert_eq!(shop.problems_after(0), [Code::StackPaused]);
+    assert_eq!(shop.view_after(0).problems(&healthy())[0].remedy, "Run `mesarch stack resume shop`");
+}
+
+#[test]
+fn a_job_that_the_backup_lacks_has_lost_its_queued_tasks() {
+    let mut cluster = Cluster::new();
+    let framework = cluster.framework("run-late", "ann", "eng");
+    let connection = &cluster.state.framework(&framework).unwrap().connection;
+    let Connection::Connected { epoch: stream, .. } = *connection else { panic!("{connection:?}") };
+    cluster.apply(Command::Disconnect(Disconnect { framework, stream }));
+
+    // No scheduler may subscribe with the principal of a stack.
+    let mut view = view_at(&cluster, NOW, &Default::default());
+    let record = Arc::make_mut(&mut view.frameworks[0].framework);
+    Arc::make_mut(&mut record.spec).principal = Some("stack:run-late".into());
+
+    let problems = view.problems(&healthy());
+    assert!(problems.iter().any(|problem| problem.remedy.contains("queued tasks are lost")), "{problems:?}");
 }
 
 #[test]
