@@ -27,6 +27,8 @@ use crate::{
     reports,
 };
 
+/// Only a restore takes the attempts of a task that has never failed.
+const FORFEITED: &str = "does not start, because it may have run since the restored backup";
 /// The state does not have this pause, because the leader could not store it.
 const LEADER_FULL: &str = "paused while the leader lacks disk space, memory or file descriptors";
 
@@ -495,7 +497,9 @@ impl View {
         let of_run = record.runs.iter().find(|run| run.number == id.run).map(|run| run.revision);
         let (state, reason) = match &service.spec.job {
             _ if slot.is_complete => (SlotState::Succeeded, end.map(|end| end.message.clone())),
-            Some(job) if slot.attempts >= job.max_attempts => (SlotState::Failed, row.failure_text(slot)),
+            Some(job) if slot.attempts >= job.max_attempts => {
+                (SlotState::Failed, row.failure_text(slot).or_else(|| Some(FORFEITED.to_owned())))
+            }
             _ => (SlotState::Waiting, Some(wait)),
         };
         StackSlot {
@@ -507,7 +511,8 @@ impl View {
                 .or(record.revision)
                 .unwrap_or_default(),
             failures: slot.failures,
-            is_unplaceable: slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable()),
+            is_unplaceable: state == SlotState::Waiting
+                && slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable()),
             needs_volume: matches!(
                 slot.wait,
                 Some((WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart, _))

@@ -455,6 +455,17 @@ fn a_job_that_the_backup_lacks_has_lost_its_queued_tasks() {
 }
 
 #[test]
+fn a_queued_task_no_longer_waits_after_a_restore() {
+    let mut shop = Shop::new(job(None), true);
+    shop.act([StartRun(None), SetWait(SlotId::of_task(1, 0), Some(WaitReason::Resources))]);
+    let _dropped = shop.cluster.state.drop_outdated_requests();
+
+    let slot = shop.web().slots.remove(0);
+    assert!(!slot.is_unplaceable);
+    assert_contains(&slot.reason, "may have run since the restored backup");
+}
+
+#[test]
 fn a_pause_is_a_problem_unless_a_user_wants_it() {
     for pause in [Pause::User, Pause::Restore, Pause::Panic] {
         let (mut shop, task) = Shop::running();
