@@ -142,7 +142,11 @@ fn a_task_that_was_given_up_runs_again_only_on_request() {
         let mut cluster = Cluster::with(&[array("slow", 1, options)]);
         cluster.lose(&cluster.task("render").agent);
         assert!(cluster.run(60).is_empty());
-        assert!(last_run(&cluster).reason.contains("given up") && cluster.stack().has_ended());
+        assert!(cluster.stack().has_ended());
+
+        let run = last_run(&cluster);
+        let message = &run.tasks.results.get(&0).unwrap().message;
+        assert!(message.starts_with("it was given up") && run.reason.contains("result unknown"), "{message}");
     }
 }
 

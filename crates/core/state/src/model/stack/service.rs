@@ -554,7 +554,8 @@ pub enum StopReason {
     #[error("the service was stopped")]
     #[n(20)]
     ServiceStopped,
-    #[error("it was given up while its agent was unreachable, and may still run there")]
+    // Results keep this text for ever, and `mesarch job run --failed` recognizes its first words.
+    #[error("it was given up on an unreachable agent (result unknown; killed if the agent returns)")]
     #[n(30)]
     GivenUp,
     #[error("it has exceeded its timeout")]

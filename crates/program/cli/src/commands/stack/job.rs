@@ -222,14 +222,16 @@ async fn start_run(
     request: Run,
     wait: &Wait,
 ) -> Result<()> {
-    let mut options = FollowOptions::default();
-    if request.only_failed && !wait.detach {
-        let successes = report(operator, stack, job, None, State::Succeeded).await?.tasks;
-        options.inherited =
-            successes.into_iter().filter_map(|task| task.instance).map(|task| task.id).collect();
-    }
+    let earlier = if request.only_failed {
+        report(operator, stack, job, None, State::Unspecified).await?.tasks
+    } else {
+        Vec::new()
+    };
 
     let reply = operator.change_stack(&stack.name, Change::RunJob(request)).await?;
+    if let Some(warning) = results::rerun_warning(&earlier) {
+        eprint(&warning);
+    }
     if wait.detach {
         let label = lookup::job_label(stack, &job.name);
         return print_line(&format!(
@@ -237,6 +239,10 @@ async fn start_run(
             reply.run
         ));
     }
+
+    let successes = earlier.into_iter().filter(|task| task.state() == State::Succeeded);
+    let inherited = successes.filter_map(|task| task.instance).map(|task| task.id).collect();
+    let options = FollowOptions { inherited, ..FollowOptions::default() };
     wait.limit(follow_run(operator, stack, &job.name, &reply, options)).await
 }
 
