@@ -261,7 +261,10 @@ pub fn main() -> ExitCode {
     let error = match starter {
         Ok(mut starter) => {
             let (error, status) = match prepare(&mut starter) {
-                Ok((path, mut command)) => (about(&path, &command.exec()), NOT_EXECUTED),
+                // The words of runc, by which clients tell the program from other missing files.
+                Ok((path, mut command)) => {
+                    (about(&format!("exec: \"{path}\""), &command.exec()), NOT_EXECUTED)
+                }
                 Err(error) => (error, NOT_STARTED),
             };
             if write!(starter, "{error}").is_ok() {

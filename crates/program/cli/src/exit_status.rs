@@ -13,6 +13,9 @@ pub const STATUS_USAGE: u8 = 2;
 /// Exit status of `run`, `exec`, `job run` and `service run` if Mesarch failed or the usage was wrong. Any
 /// other status is the task's own.
 pub const STATUS_RUN: u8 = 125;
+/// Exit statuses for a command that cannot be executed and for a missing one, as in shells.
+const STATUS_NOT_EXECUTABLE: u8 = 126;
+pub(crate) const STATUS_NOT_FOUND: u8 = 127;
 
 /// Returns 128+n for signal n.
 pub fn status_of_signal(signal: Signal) -> u8 {
@@ -26,6 +29,19 @@ pub(crate) fn own_status(message: &str) -> Option<u8> {
         CommandExit::Exited(status) => u8::try_from(status).ok(),
         CommandExit::Signalled(number) => u8::try_from(number).ok().map(|number| number.saturating_add(128)),
     }
+}
+
+/// Recognizes the message of the launcher and of runc about a program that cannot be started. Returns the
+/// program, and 126 or 127.
+pub(crate) fn failed_start(message: &str) -> Option<(String, u8)> {
+    let message = message.replace("\\\"", "\"");
+    let (_, rest) = message.split_once("exec: \"")?;
+    let (program, cause) = rest.split_once("\": ")?;
+
+    let is_missing = ["no such file", "not found", "not a directory"]
+        .iter()
+        .any(|phrase| cause.to_lowercase().contains(phrase));
+    Some((program.to_owned(), if is_missing { STATUS_NOT_FOUND } else { STATUS_NOT_EXECUTABLE }))
 }
 
 /// A run of a job that has not succeeded. Its text ends with the last message of the failed task, if there is
@@ -64,6 +80,10 @@ const IO_ERROR_HINT: &str = "after a failed write, this error can last until the
 /// Returns the exit status for an error of a command that passes on the status of another program.
 pub fn status_of_run(error: &anyhow::Error) -> u8 {
     let Some(FailedRun(text)) = error.downcast_ref::<FailedRun>() else { return STATUS_RUN };
+    if let Some((_, status)) = failed_start(text) {
+        return status;
+    }
+
     let own = text.rsplit(": ").next().and_then(own_status);
     own.filter(|status| *status != 0).unwrap_or(STATUS_RUN)
 }
@@ -115,6 +135,9 @@ mod tests {
             ("1 of 2 tasks failed, first index 1 on a1: Container exited with status 42", 42),
             ("Command terminated with signal Killed", 137),
             ("Command exited with status 0", STATUS_RUN),
+            (r#"last of 3 starts, on a1: The command cannot be started: exec: "x": No such file"#, 127),
+            (r#"runc create failed: exec: \"/etc\": permission denied"#, 126),
+            ("The command cannot be started: /volume: No such file", STATUS_RUN),
             ("requested by a user", STATUS_RUN),
         ] {
             let error = anyhow::Error::from(FailedRun(format!("report: run 1 failed: {reason}")));

@@ -159,7 +159,7 @@ async fn commands_that_cannot_run_are_rejected_with_the_reason() {
     let error = start(ContainerId { value: "x".into(), parent: None }, "true").await;
     assert!(error.contains("the container x does not run on this agent"), "{error}");
     let error = start(test.container.clone(), "/no/such").await;
-    assert!(error.contains("/no/such: No such file"), "{error}");
+    assert!(error.contains(r#"exec: "/no/such": No such file"#), "{error}");
 }
 
 /// Sends a call about the container `nested` in `parent`. Returns the status and the response.

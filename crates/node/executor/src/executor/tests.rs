@@ -196,7 +196,8 @@ async fn a_failed_command_reports_its_exit_status() {
 async fn a_program_that_does_not_exist_never_runs() {
     let mut script = Script::command(missing_program("t")).await;
     let last = script.command_states(&[TaskStarting, TaskFailed]).await;
-    let message = "The command cannot be started: /no/such: No such file or directory (os error 2)";
+    let message =
+        r#"The command cannot be started: exec: "/no/such": No such file or directory (os error 2)"#;
     assert_eq!((last.message.as_deref(), last.reason()), (Some(message), Reason::ContainerLaunchFailed));
     assert_eq!(last.data, None, "only instances have a report");
     script.ends().await;

@@ -5,11 +5,7 @@ use mesarch_client::v1::{TaskState, TaskStatus, task_status::Reason};
 use mesarch_mesos_api::url::authority;
 use rustix::process::Signal;
 
-use crate::exit_status::{STATUS_RUN, own_status, status_of_signal};
-
-/// Exit statuses for a command that cannot be executed and for a missing one, as in shells.
-const STATUS_NOT_EXECUTABLE: u8 = 126;
-const STATUS_NOT_FOUND: u8 = 127;
+use crate::exit_status::{STATUS_NOT_FOUND, STATUS_RUN, failed_start, own_status, status_of_signal};
 
 /// Formats a status update as one line.
 pub(super) fn describe(status: &TaskStatus, host: &str, ports: &[u64]) -> String {
@@ -72,21 +68,10 @@ pub(super) fn runtime_hint(status: &TaskStatus) -> Option<&'static str> {
     )
 }
 
-/// Recognizes the messages of the launcher, of sessions and of runc about a program that cannot be started.
-/// Other files, such as those of volumes, can be missing as well.
+/// Returns 126 or 127 if the message says that this program cannot be started.
 pub(super) fn start_status(message: &str, program: &str) -> Option<u8> {
-    let prefixes = [
-        format!("cannot be started: {program}: "),
-        format!("cannot start the command: {program}: "),
-        format!("exec: \"{program}\": "),
-    ];
-    let message = message.replace("\\\"", "\"");
-    let (_, cause) = prefixes.iter().find_map(|prefix| message.split_once(prefix))?;
-
-    let is_missing = ["no such file", "not found", "not a directory"]
-        .iter()
-        .any(|phrase| cause.to_lowercase().contains(phrase));
-    Some(if is_missing { STATUS_NOT_FOUND } else { STATUS_NOT_EXECUTABLE })
+    let (failed, status) = failed_start(message)?;
+    if failed == program { Some(status) } else { None }
 }
 
 #[cfg(test)]
@@ -96,7 +81,7 @@ mod tests {
     #[test]
     fn only_a_missing_program_without_a_path_may_be_an_image() {
         let hint = |program: &str, cause: &str| {
-            let message = Some(format!("The command cannot be started: {program}: {cause}"));
+            let message = Some(format!("The command cannot be started: exec: \"{program}\": {cause}"));
             image_hint(&TaskStatus { message, ..TaskStatus::default() }, program)
         };
         assert!(hint("ubuntu", "No such file").unwrap().contains("--image ubuntu"));
@@ -128,11 +113,16 @@ mod tests {
             (TaskFailed, "Failed to launch container", None, 125),
             (
                 TaskFailed,
-                "The command cannot be started: x: No such file or directory (os error 2)",
+                "The command cannot be started: exec: \"x\": No such file or directory (os error 2)",
                 None,
                 127,
             ),
-            (TaskFailed, "The command cannot be started: x: Permission denied (os error 13)", None, 126),
+            (
+                TaskFailed,
+                "The command cannot be started: exec: \"x\": Permission denied (os error 13)",
+                None,
+                126,
+            ),
             (TaskFailed, "The command cannot be started: /volume: No such file or directory", None, 125),
             (TaskFailed, "runc create failed: exec: \"x\": executable file not found in $PATH", None, 127),
             (TaskKilled, "", Some(Signal::INT), 130),
