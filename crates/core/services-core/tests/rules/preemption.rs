@@ -96,6 +96,42 @@ fn a_preempted_instance_counts_for_nothing_and_runs_again_after_any_wait() {
 }
 
 #[test]
+fn a_victim_uses_no_attempt_if_its_last_update_is_late_or_lost() {
+    for is_lost in [false, true] {
+        let mut cluster = Cluster::new(1);
+        borrow(&mut cluster, SHOP, batch(1));
+        cluster.run(1);
+        create(&mut cluster, "rival", &[service("web", "v1", 4)]);
+
+        let task = cluster.task("work");
+        let repeated = StatusUpdate {
+            framework: task.framework.clone(),
+            task: task.spec.id.clone(),
+            launch: task.launch,
+            status: TaskStatus::default().encode_to_vec().into(),
+            state: TaskState::Running,
+            latest: TaskState::Gone,
+            uuid: task.acknowledged.unwrap(),
+            source: Source::Agent,
+            reason: None,
+        };
+        cluster.apply(Command::RecordUpdates(RecordUpdates {
+            agent: task.agent.clone(),
+            updates: vec![repeated],
+        }));
+        if is_lost {
+            cluster.lose(&task.agent);
+        } else {
+            end_victims(&mut cluster);
+        }
+
+        let job = &cluster.stack().services["work"];
+        assert!(job.instances.is_empty());
+        assert_eq!(job.slots.values().next().unwrap().attempts, 0);
+    }
+}
+
+#[test]
 fn a_victim_is_not_ready_from_the_launch_that_preempts_it() {
     let mut cluster = Cluster::new(1);
     borrow(&mut cluster, SHOP, pb::Service { ports: vec![pb::Port::default()], ..service("work", "v1", 1) });

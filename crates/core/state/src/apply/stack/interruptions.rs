@@ -43,8 +43,12 @@ pub(super) fn is_interruption(instance: &Instance, task: &Task) -> bool {
 /// The agent reports TASK_KILLED if a kill came first. A later retirement changes nothing: a victim may fail
 /// its check or reach its time limit while it stops.
 pub(super) fn is_preemption(task: &Task) -> bool {
-    task.state != TaskState::Killed
-        && task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerPreempted))
+    match task.state {
+        TaskState::Killed => false,
+        // The state can arrive before the update with the reason, and the agent can be lost in between.
+        TaskState::Gone if task.is_victim() => true,
+        _ => task.forwarded().is_some_and(|last| last.reason == Some(Reason::ContainerPreempted)),
+    }
 }
 
 impl Service {
