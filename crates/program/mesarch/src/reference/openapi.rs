@@ -217,6 +217,7 @@ impl Components<'_> {
             Kind::String => json!({ "type": "string" }),
             Kind::Bool => json!({ "type": "boolean" }),
             Kind::Double => json!({ "type": "number" }),
+            Kind::Int32 => json!({ "type": "integer" }),
             Kind::Uint32 | Kind::Uint64 => json!({ "type": "integer", "minimum": 0 }),
             Kind::Message(message) if message.name() == "Amounts" => {
                 self.of_field(&self.field("Amounts.amounts"))
