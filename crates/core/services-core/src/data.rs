@@ -7,7 +7,7 @@ use mesarch_state::{
     State,
     model::{
         Agent,
-        stack::{Instance, Location, ServiceSpec, SlotId, Stack, VolumeUse, volumes_of_task},
+        stack::{Instance, Location, Phase, ServiceSpec, SlotId, Stack, VolumeUse, volumes_of_task},
     },
 };
 use mesarch_types::{
@@ -318,6 +318,36 @@ pub(crate) fn awaits_handover(view: &ServiceView<'_>, target: Target<'_>) -> boo
             running.filter(|spec| spec.template.writes_data).flat_map(|spec| spec.template.volumes.keys());
         written.any(|volume| volumes.contains_key(volume) && gives_up(volume))
     })
+}
+
+/// Returns true if the old revision of a slot writes a volume that its service has left to another one. That
+/// one may start as soon as the last former writer has ended, so a repair must not bring one back.
+pub(crate) fn is_handed_over(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    let stack = view.context.stack;
+    let Some(newest) = stack.target_spec(view.name).filter(|spec| spec.job.is_none()) else { return false };
+
+    let old = &target.spec.template;
+    let mut given_up =
+        old.volumes.keys().filter(|source| old.writes(source) && !newest.template.writes(source));
+    given_up.any(|source| {
+        let mut others = stack.services.keys().filter(|name| *name != view.name);
+        !has_writer(stack, view.name, source)
+            && others.any(|name| has_writer(stack, name, source) || may_start_writer(stack, name, source))
+    })
+}
+
+fn has_writer(stack: &Stack, name: &str, source: &str) -> bool {
+    let instances = stack.services.get(name).into_iter().flat_map(|service| service.instances.values());
+    instances
+        .filter_map(|instance| stack.spec(name, instance.revision))
+        .any(|spec| spec.template.writes(source))
+}
+
+/// Returns true if a service may launch a writer in this very step.
+fn may_start_writer(stack: &Stack, name: &str, source: &str) -> bool {
+    let Some((service, spec)) = stack.services.get(name).zip(stack.current_spec(name)) else { return false };
+    let has_fallen_back = service.rollout.phase == Phase::Failed && service.completed.is_some();
+    !service.slots.is_empty() && !has_fallen_back && spec.template.writes(source)
 }
 
 /// Returns true if a slot begins to write a volume that another service still writes against the newest

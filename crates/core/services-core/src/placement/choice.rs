@@ -136,7 +136,10 @@ pub(super) fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) 
 
     // Two services that exchange their volumes must both be able to stop.
     let awaits_handover = request.predecessor.is_none() && data::awaits_handover(view, request.target);
-    if awaits_handover || unknown::has_writer(view, request.target) {
+    if awaits_handover
+        || data::is_handed_over(view, request.target)
+        || unknown::has_writer(view, request.target)
+    {
         return Err(WaitReason::Predecessor);
     }
 

@@ -231,6 +231,19 @@ fn a_reader_becomes_the_writer_only_after_the_former_one_has_ended() {
 }
 
 #[test]
+fn a_repair_does_not_return_to_data_that_another_service_has_taken_over() {
+    let pair = |mounts, program| mounting(mounts, service("db", program, 2));
+    let mut cluster = Cluster::with(&[pair("a:/a", "v1")]);
+    // The rollout stays in the first slot.
+    cluster.deploy(&[pair("b:/a", "mute"), other("a:/a")]).run(10);
+    assert_eq!(cluster.programs("db.2"), ["v1"]);
+
+    cluster.crash("db.2").run(10);
+    assert_eq!(cluster.programs("other"), ["v1"]);
+    assert_eq!(cluster.programs("db.2"), NOTHING);
+}
+
+#[test]
 fn an_earlier_writer_returns_only_after_the_present_one_has_become_a_reader() {
     let slow = |mounts| pb::Service { shutdown_delay_ms: Some(20_000), ..database(mounts) };
     let mut cluster = Cluster::with(&[slow("a:/a"), mounting("a:/a", service("other", "v1", 0))]);
