@@ -38,6 +38,8 @@ pub(crate) struct Sharing {
     /// All tasks, in the order of their starts.
     pub(crate) tasks: Vec<StartedTask>,
     pub(crate) by_framework: BTreeMap<FrameworkId, Work>,
+    /// True if SIGKILL ends each task that starts from now on, whatever its work says.
+    is_sigkill_reliable: bool,
 }
 
 impl Sharing {

@@ -29,8 +29,9 @@ impl World {
     /// Records the start of a task, and plans its end.
     pub(crate) fn start_work(&mut self, agent: usize, run: &Run, work: Work, spec: TaskSpec) {
         self.note_line(format_args!("host-{agent}: {} starts with {}", spec.id, spec.resources));
+        let survives_sigkill = work.survives_sigkill && !self.sharing.is_sigkill_reliable;
         self.sharing.tasks.push(StartedTask {
-            work,
+            work: Work { survives_sigkill, ..work },
             id: spec.id.clone(),
             agent,
             resources: spec.resources,

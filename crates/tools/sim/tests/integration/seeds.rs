@@ -90,6 +90,13 @@ fn shared_clusters_preempt_only_as_needed_and_complete_their_work() {
     assert!(preemptions > 5, "only {preemptions} preemptions");
 }
 
+/// Borrowers that survive SIGKILL fill the cluster, and a gang needs three of the four agents.
+#[test]
+#[ignore = "slow"]
+fn a_gang_completes_once_its_victims_no_longer_hang() {
+    play_sharing(154, true);
+}
+
 #[test]
 #[ignore = "slow"]
 fn stacks_keep_their_rules_and_converge() {
