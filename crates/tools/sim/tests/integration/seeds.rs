@@ -97,6 +97,13 @@ fn a_gang_completes_once_its_victims_no_longer_hang() {
     play_sharing(154, true);
 }
 
+/// A replaced instance returns, and must stay because another slot of its service has no room.
+#[test]
+#[ignore = "slow"]
+fn no_work_is_expected_in_the_room_of_an_instance_that_must_stay() {
+    play_sharing(986, true);
+}
+
 #[test]
 #[ignore = "slow"]
 fn stacks_keep_their_rules_and_converge() {
