@@ -19,7 +19,7 @@ use crate::{
 pub struct Borrower<'a> {
     /// The executor; `None` for a task of the agent's built-in executor.
     pub executor: Option<&'a Executor>,
-    /// The tasks that have not ended.
+    /// The tasks that have not ended, and are no victims yet.
     pub tasks: Vec<&'a Task>,
 }
 
@@ -43,13 +43,6 @@ impl Borrower<'_> {
     fn is_dispensable(&self) -> bool {
         self.executor.is_some_and(|executor| executor.shutdown_requested)
             || self.tasks.iter().all(|task| task.kill.is_some())
-    }
-
-    fn is_victim(&self) -> bool {
-        match self.executor {
-            Some(executor) => executor.is_victim(),
-            None => self.tasks.iter().all(|task| task.is_victim()),
-        }
     }
 }
 
@@ -146,7 +139,6 @@ impl State {
         }
 
         let mut borrowers = self.borrowers_on(agent);
-        borrowers.retain(|borrower| !borrower.is_victim());
         borrowers.sort_by_cached_key(|borrower| (borrower.is_dispensable(), borrower.first_launch()));
 
         let mut victims = Vec::new();
@@ -181,16 +173,18 @@ impl State {
         displaced
     }
 
+    /// Lists the borrowers without earlier victims. The task of a victim can outlast its executor in the
+    /// state, and must not count for a new executor with the same id.
     fn borrowers_on(&self, agent: &Agent) -> Vec<Borrower<'_>> {
         let mut by_executor = BTreeMap::new();
-        for executor in self.executors_on(&agent.id) {
+        for executor in self.executors_on(&agent.id).filter(|executor| !executor.is_victim()) {
             let borrower = Borrower { executor: self.executor(&executor.key), tasks: Vec::new() };
             by_executor.insert(executor.key.clone(), borrower);
         }
 
         let mut all = Vec::new();
         let tasks = agent.tasks.iter().filter_map(|(framework, id)| self.task(framework, id));
-        for task in tasks.filter(|task| !task.state.is_terminal()) {
+        for task in tasks.filter(|task| !task.state.is_terminal() && !task.is_victim()) {
             match task.executor_key().and_then(|key| by_executor.get_mut(&key)) {
                 Some(borrower) => borrower.tasks.push(task),
                 None => all.push(Borrower { executor: None, tasks: vec![task] }),

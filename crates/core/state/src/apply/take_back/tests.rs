@@ -122,6 +122,28 @@ fn nobody_else_takes_the_freed_room() {
     }
 }
 
+#[test]
+fn a_new_executor_is_not_preempted_for_the_task_of_its_predecessor() {
+    let launch_with_executor = |cluster: &mut Cluster, id: &str, offered: &str, used: &str| {
+        let mut spec = task_with_executor(id, "e");
+        spec.resources = resources(used).allocated_to(&BORROWER.into());
+        spec.executor.as_mut().unwrap().resources = resources("cpus:1").allocated_to(&BORROWER.into());
+        let offer = cluster.offer(BORROWER, offered).unwrap();
+        cluster.accept(offer, &[spec]);
+    };
+    let mut cluster = Cluster::new("cpus:8;mem:1024");
+    launch_with_executor(&mut cluster, "old", "cpus:2;mem:1024", "cpus:1;mem:1024");
+    cluster.launch(REGULAR, "regular", "cpus:1;mem:1024");
+
+    // The exit of the executor arrives before the end of its task.
+    let executor = cluster.world.state.executors().next().unwrap().key.clone();
+    cluster.world.apply(Command::ExecutorExited(ExecutorExited { executor, newest: None, status: 0 }));
+    launch_with_executor(&mut cluster, "new", "cpus:2", "cpus:1");
+
+    assert!(cluster.world.state.task(&cluster.framework, &"new".into()).is_some());
+    assert_eq!(cluster.victims(), ["old"]);
+}
+
 /// Kueue 3779, Volcano 377.
 #[test]
 fn two_tenants_never_evict_each_other() {
