@@ -108,6 +108,7 @@ impl World {
         // A task that survives SIGKILL is a fault too. If each new victim hung, agents could drop the
         // launches of a gang for ever.
         self.sharing.is_sigkill_reliable = true;
+        self.await_agents();
         self.await_work("all work that fits starts");
         if self.watch.violation.is_some() || !self.options.seed.is_multiple_of(STREAM_EVERY) {
             return;
@@ -119,6 +120,24 @@ impl World {
         let kind = self.rng.pick(&[Kind::Job, Kind::Framework]);
         self.submit(Work { kind, cpus: 3, seconds: (1, 1), ..Work::framework("large", "large") });
         self.await_work("small tasks do not starve a large one");
+    }
+
+    /// Plays until the agents of all hosts are attached. Before that, work can seem not to fit only because
+    /// its room is on an unreachable agent.
+    fn await_agents(&mut self) {
+        let start = self.now;
+        while self.watch.violation.is_none() {
+            self.play_for(PROGRESS_INTERVAL);
+            let state = &self.master.state;
+            let mut agents = self.hosts.iter().map(|host| host.id().and_then(|id| state.agent(id)));
+            let absent = agents.position(|agent| agent.is_none_or(|agent| !state.is_attached(agent)));
+            let Some(number) = absent else { return };
+
+            if self.now.saturating_sub(start) > Millis(self.options.heal_ms) {
+                let what = format!("host-{number} is not attached {}", self.describe_work());
+                self.watch.note(Err(Violation::new("all agents return after the faults end", what)));
+            }
+        }
     }
 
     /// Plays until all work that fits is done. It is a violation if none of its tasks finishes for `heal_ms`.

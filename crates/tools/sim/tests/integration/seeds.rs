@@ -104,6 +104,14 @@ fn no_work_is_expected_in_the_room_of_an_instance_that_must_stay() {
     play_sharing(986, true);
 }
 
+/// Services fill three agents, and the fourth is unreachable until 26 s after the faults. The borrowers must
+/// finish on it before the stream starts, which would preempt them for ever.
+#[test]
+#[ignore = "slow"]
+fn work_that_fits_only_on_a_late_agent_is_awaited() {
+    play_sharing(195, true);
+}
+
 #[test]
 #[ignore = "slow"]
 fn stacks_keep_their_rules_and_converge() {
