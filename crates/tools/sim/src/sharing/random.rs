@@ -108,6 +108,7 @@ impl World {
         // A task that survives SIGKILL is a fault too. If each new victim hung, agents could drop the
         // launches of a gang for ever.
         self.sharing.is_sigkill_reliable = true;
+
         self.await_agents();
         self.await_work("all work that fits starts");
         if self.watch.violation.is_some() || !self.options.seed.is_multiple_of(STREAM_EVERY) {

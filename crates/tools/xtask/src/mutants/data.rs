@@ -97,7 +97,8 @@ pub(super) const TARGETS: &[Target] = &[
                 "data.rs",
                 "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
                  used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
-                 may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound has_local_data",
+                 may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound has_local_data \
+                 is_handed_over",
             ),
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),

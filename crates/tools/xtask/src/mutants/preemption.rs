@@ -9,10 +9,7 @@ pub(super) const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["take_back::tests"],
         functions: &[("borrowing.rs", "victims_of displaced_offers borrowers_on is_plain")],
-        accepted: &[(
-            "replace match guard !on(Fault::PreemptAll) with true in State::victims_of",
-            "the guard is always true in a build without known bugs",
-        )],
+        accepted: &[],
     },
     Target {
         group: "core",
