@@ -44,6 +44,11 @@ impl Borrower<'_> {
         self.executor.is_some_and(|executor| executor.shutdown_requested)
             || self.tasks.iter().all(|task| task.kill.is_some())
     }
+
+    /// Returns true for a task whose executor has exited. Only its last update is missing.
+    fn has_exited(&self) -> bool {
+        self.executor.is_none() && self.tasks.iter().all(|task| task.spec.executor.is_some())
+    }
 }
 
 impl Agent {
@@ -139,7 +144,9 @@ impl State {
         }
 
         let mut borrowers = self.borrowers_on(agent);
-        borrowers.sort_by_cached_key(|borrower| (borrower.is_dispensable(), borrower.first_launch()));
+        borrowers.sort_by_cached_key(|borrower| {
+            (borrower.has_exited(), borrower.is_dispensable(), borrower.first_launch())
+        });
 
         let mut victims = Vec::new();
         for borrower in borrowers {

@@ -144,6 +144,23 @@ fn a_new_executor_is_not_preempted_for_the_task_of_its_predecessor() {
     assert_eq!(cluster.victims(), ["old"]);
 }
 
+#[test]
+fn a_task_whose_executor_has_exited_is_not_spared_before_a_running_one() {
+    let mut cluster = Cluster::new("cpus:5");
+    let mut spec = task_with_executor("old", "e");
+    spec.resources = resources("cpus:2").allocated_to(&BORROWER.into());
+    spec.executor.as_mut().unwrap().resources = resources("cpus:1").allocated_to(&BORROWER.into());
+    let offer = cluster.offer(BORROWER, "cpus:3").unwrap();
+    cluster.accept(offer, &[spec]);
+
+    let executor = cluster.world.state.executors().next().unwrap().key.clone();
+    cluster.world.apply(Command::ExecutorExited(ExecutorExited { executor, newest: None, status: 0 }));
+    cluster.launch(BORROWER, "young", "cpus:2");
+    cluster.launch(REGULAR, "regular", "cpus:2");
+
+    assert_eq!(cluster.victims(), ["old"]);
+}
+
 /// Kueue 3779, Volcano 377.
 #[test]
 fn two_tenants_never_evict_each_other() {
