@@ -41,6 +41,21 @@ impl StateWorkload<'_> {
         let Some(stack) = self.state.stack_of(&task.framework) else { return false };
         stack.instance(&task.spec.id).is_some_and(|(name, _)| is_service(stack, name))
     }
+
+    fn quota_of_services(&self, includes: impl Fn(&Stack) -> bool) -> Quantities {
+        let mut sum = Quantities::default();
+        for stack in self.state.stacks().filter(|stack| includes(stack) && !stack.role.is_preemptible()) {
+            let services = stack.services.iter().filter(|(name, _)| is_service(stack, name));
+            let slots = services.flat_map(|(_, service)| service.slots.values());
+            for place in slots.filter_map(|slot| slot.place.as_ref()) {
+                // The place of a lost instance must not count against its replacement.
+                if self.state.agent(&place.agent).is_some_and(|agent| agent.silence.is_none()) {
+                    sum = sum.saturating_add(&place.resources.filter(Resource::counts_in_quota).quantities());
+                }
+            }
+        }
+        sum
+    }
 }
 
 impl Workload for StateWorkload<'_> {
@@ -58,20 +73,11 @@ impl Workload for StateWorkload<'_> {
     }
 
     fn services_of(&self, team: &str) -> Quantities {
-        let mut sum = Quantities::default();
-        for stack in
-            self.state.stacks().filter(|stack| stack.role.top_level() == team && !stack.role.is_preemptible())
-        {
-            let services = stack.services.iter().filter(|(name, _)| is_service(stack, name));
-            let slots = services.flat_map(|(_, service)| service.slots.values());
-            for place in slots.filter_map(|slot| slot.place.as_ref()) {
-                // The place of a lost instance must not count against its replacement.
-                if self.state.agent(&place.agent).is_some_and(|agent| agent.silence.is_none()) {
-                    sum = sum.saturating_add(&place.resources.filter(Resource::counts_in_quota).quantities());
-                }
-            }
-        }
-        sum
+        self.quota_of_services(|stack| stack.role.top_level() == team)
+    }
+
+    fn all_services(&self) -> Quantities {
+        self.quota_of_services(|_| true)
     }
 
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {

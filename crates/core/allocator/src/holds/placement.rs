@@ -28,6 +28,9 @@ pub trait Workload {
     /// The quota that the services of a top-level role use.
     fn services_of(&self, team: &str) -> Quantities;
 
+    /// The quota that the services of all roles use.
+    fn all_services(&self) -> Quantities;
+
     /// The regular tasks and executors on an agent that belong to no service.
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)>;
 }
@@ -139,29 +142,38 @@ impl Allocator {
         candidates
     }
 
-    /// The most that a client could get under its limit and the guarantees of other roles, if its role ran
+    /// The most that a client could get under its limit and the guarantees of other roles, if all roles ran
     /// only services. Resources without an entry are unlimited.
     fn quota_beside_services(&self, client: ClientIx, workload: &impl Workload) -> Quantities {
         let entry = self.clients.get(client);
         let limits = entry.quota.map(|quota| self.quotas.get(quota).quota.limits().clone());
         let mut bounds = limits.unwrap_or_default();
 
-        if !self.guarantee_covers(client, &self.holds.waiting[&client].demand) {
-            let mut guaranteed = Quantities::default();
-            for other in self.quotas.all().filter(|quota| Some(*quota) != entry.quota) {
-                guaranteed = guaranteed.saturating_add(self.quotas.get(other).quota.guarantees());
-            }
-            let rest = self.kinds.cluster_total().saturating_sub(&guaranteed);
-            for (name, _) in guaranteed.iter() {
-                let lowest = bounds.get_exact(name).map_or(rest.get(name), |limit| limit.min(rest.get(name)));
-                bounds.set(name.clone(), lowest);
-            }
+        // Sums over services are expensive, so each is taken only if a bound needs it.
+        if !bounds.is_empty() {
+            bounds = bounds.saturating_sub(&workload.services_of(entry.role.top_level()));
         }
-
-        // The sum over a team's services is expensive.
-        if bounds.is_empty() {
+        if self.guarantee_covers(client, &self.holds.waiting[&client].demand) {
             return bounds;
         }
-        bounds.saturating_sub(&workload.services_of(entry.role.top_level()))
+
+        let mut unmet = Quantities::default();
+        for other in self.quotas.all().filter(|quota| Some(*quota) != entry.quota) {
+            let quota = &self.quotas.get(other).quota;
+            if !quota.guarantees().is_empty() {
+                let services = workload.services_of(quota.role().top_level());
+                unmet = unmet.saturating_add(&quota.guarantees().saturating_sub(&services));
+            }
+        }
+        if unmet.is_empty() {
+            return bounds;
+        }
+
+        let rest = self.kinds.cluster_total().saturating_sub(&workload.all_services()).saturating_sub(&unmet);
+        for (name, _) in unmet.iter() {
+            let lowest = bounds.get_exact(name).map_or(rest.get(name), |limit| limit.min(rest.get(name)));
+            bounds.set(name.clone(), lowest);
+        }
+        bounds
     }
 }

@@ -22,6 +22,10 @@ impl Workload for Running {
         self.service_quota.clone()
     }
 
+    fn all_services(&self) -> Quantities {
+        Resources::sum(self.services.values()).quantities()
+    }
+
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {
         vec![(LaunchId { index: u64::from(agent.as_str() == "young"), position: 0 }, r("cpus:4"))]
     }
@@ -238,6 +242,18 @@ fn a_hold_does_not_take_what_is_kept_free_for_a_guarantee() {
     cluster.free("young", "cpus:3");
     cluster.world.add_framework("spark", &["ops"]);
     cluster.world.expect(&[("spark", "ops", "young", "cpus:2")]);
+}
+
+#[test]
+fn there_is_no_hold_if_the_services_and_guarantees_of_others_leave_too_little() {
+    for (services, places) in [("cpus:2", "young"), ("cpus:3", "")] {
+        let mut cluster = Cluster::full();
+        cluster.running.services.insert("old", r(services));
+        cluster.set_quota("ops", "cpus:2", "");
+        cluster.declare("large", "eng", job("cpus:4"));
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), places);
+    }
 }
 
 #[test]
