@@ -66,7 +66,7 @@ pub(super) struct Chosen<'a> {
     /// The eligible agents of slots without data, by revision.
     eligible: BTreeMap<u32, Result<Vec<&'a Agent>, WaitReason>>,
     /// The reason why all further slots of a revision wait, if they are
-    /// [interchangeable](is_interchangeable).
+    /// interchangeable.
     pub(super) blocked: BTreeMap<u32, WaitReason>,
     /// The revisions whose first instance is about to report the digest of its image.
     pub(super) resolving: Vec<u32>,
