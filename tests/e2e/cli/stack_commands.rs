@@ -67,7 +67,7 @@ async fn life_of_a_stack() -> Result<()> {
     let mut with_input = shell.command("service run shop/web -- false", "")?;
     with_input.stdin(std::fs::File::open(&path)?);
     let failed = finish(with_input).await?;
-    ensure!(failed.status == 1 && failed.err.contains("run 1 failed"), "{failed:?}");
+    ensure!(failed.status == 1 && failed.err.contains("the command failed"), "{failed:?}");
     ensure!(failed.err.contains("does not get your standard input"), "{failed:?}");
     ensure!(shell.json("stack status shop").await?["state"] != "failed");
     let rows = shell.json("top shop").await?;
