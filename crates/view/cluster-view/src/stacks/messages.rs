@@ -11,7 +11,6 @@ use mesarch_proto::{
     fields,
 };
 use mesarch_services_core::{check_text, explain, next_run, restart_time};
-use mesarch_state::model::Executor;
 use mesarch_state::model::stack::{
     Event, EventKind, Instance, Revision, Run, RunState, Service, Slot, SlotId, VolumeUse, WaitReason,
 };
@@ -29,6 +28,9 @@ use crate::{
 
 /// Only a restore takes the attempts of a task that has never failed.
 const FORFEITED: &str = "does not start, because it may have run since the restored backup";
+/// The view of a member lacks the other tasks of an agent, so it cannot tell the causes apart.
+const LAUNCHING: &str =
+    "its program has not started; its agent may download files, pull the image, or wait for preempted tasks";
 /// The state does not have this pause, because the leader could not store it.
 const LEADER_FULL: &str = "paused while the leader lacks disk space, memory or file descriptors";
 
@@ -454,14 +456,7 @@ impl View {
             _ if is_launching && service.spec.template.image().is_some() && has_hanging_engine => {
                 format!("its program has not started, and the Docker Engine of {host} does not answer")
             }
-            _ if task.is_some_and(|task| task.state == TaskState::Staging)
-                && self.has_victims(&instance.agent) =>
-            {
-                format!("its program has not started; it may wait for preempted tasks on {host} to end")
-            }
-            _ if is_launching => {
-                "its program has not started; its agent may download files or pull the image".to_owned()
-            }
+            _ if is_launching => LAUNCHING.to_owned(),
             _ => String::new(),
         };
         StackSlot {
@@ -474,14 +469,6 @@ impl View {
             is_awaited,
             ..self.slot_on(instance.slot, Some(&instance.agent))
         }
-    }
-
-    /// Returns true if preempted work still uses resources of the agent.
-    fn has_victims(&self, agent: &AgentId) -> bool {
-        let keys = self.state.agent(agent).into_iter().flat_map(|known| known.tasks.iter());
-        let mut tasks = keys.filter_map(|(framework, id)| self.state.task(framework, id));
-        tasks.any(|task| task.is_victim() && !task.state.is_terminal())
-            || self.state.executors_on(agent).any(Executor::is_victim)
     }
 
     fn empty_slot_message(
