@@ -86,8 +86,10 @@ impl Agent {
         let mut unused_executors = Vec::new();
         for (id, launch) in std::mem::take(&mut self.blocked) {
             // The tasks of a removed framework end without updates.
-            let first = self.durable.tasks.get(&launch.first);
-            let Some(first) = first.filter(|_| !self.ending(&launch.first.framework)) else { continue };
+            if self.ending(&launch.first.framework) {
+                continue;
+            }
+            let Some(first) = self.durable.tasks.get(&launch.first) else { continue };
 
             if !first.state.is_terminal() {
                 if room.contains(&self.demand(&launch.tasks)) || !self.involves_borrowers(&launch.tasks) {

@@ -56,7 +56,7 @@ use crate::{
 
 /// Maximum number of decisions about deployed stacks that run at the same time.
 const DECISIONS_MAX: usize = 2;
-/// The same limit for detached runs.
+/// Maximum number of decisions about detached runs that run at the same time.
 const RUN_DECISIONS_MAX: usize = 1;
 /// A stack may decide for one part in this many of the time.
 const TIME_SHARE_DIVISOR: u32 = 10;

@@ -110,7 +110,8 @@ mod tests {
 
     #[test]
     fn a_pipe_gets_the_whole_role_and_blocker() {
-        let (role, behind) = ("blog/preemptible", "tasks of run-fill-0123");
+        let role = "blog/preemptible";
+        let behind = "tasks of run-fill-0123";
         let entry = QueueEntry { role: role.into(), behind: behind.into(), ..QueueEntry::default() };
         let pipe = Screen { width: 40, has_colors: false, is_terminal: false };
         let text = show(&Queue { entries: vec![entry], ..Queue::default() }, pipe);
