@@ -33,7 +33,9 @@ pub(crate) struct RoleQuota {
 pub(crate) struct Quotas {
     by_role: Index<Role, QuotaIx>,
     slots: Slab<QuotaIx, RoleQuota>,
-    /// Free resources that are unreserved and not revocable, on agents that may be offered.
+    /// All resources that are unreserved and not revocable, on agents that may be offered.
+    capacity: Vec<i64>,
+    /// The part of `capacity` that no client holds.
     free: Vec<i64>,
     /// Sum of the resources that all guarantees lack.
     required: Vec<i64>,
@@ -80,6 +82,11 @@ impl RoleQuota {
     /// The part of the limits that the role's reservations leave for unreserved resources.
     pub(crate) fn unreserved_limits(&self, kinds: &ResourceKinds) -> Quantities {
         self.quota.limits().saturating_sub(&kinds.quantities(&self.reserved))
+    }
+
+    /// The part of the guarantees that the role's reservations do not meet.
+    pub(crate) fn unreserved_guarantees(&self, kinds: &ResourceKinds) -> Quantities {
+        self.quota.guarantees().saturating_sub(&kinds.quantities(&self.reserved))
     }
 
     /// Returns the amount that the guarantee for `kind` still lacks.
@@ -129,6 +136,11 @@ impl Quotas {
 
     pub(crate) fn clients(&self, quota: QuotaIx) -> &BitSet {
         &self.slots[quota].clients
+    }
+
+    /// The resources from which guarantees can be met, held or not.
+    pub(crate) fn capacity(&self, kinds: &ResourceKinds) -> Quantities {
+        kinds.quantities(&self.capacity)
     }
 
     /// Returns true if any role has an unmet guarantee.
@@ -225,13 +237,16 @@ impl Quotas {
         self.loosened |= sign < 0;
     }
 
-    /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent that may be offered.
+    /// Adds (`sign` 1) or subtracts (−1) the capacity and free resources of an agent that may be offered.
     fn count_free(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
-        // The free resources are the total minus the held ones.
-        let held = agent.holders.iter().map(|holder| (&holder.held, sign.wrapping_neg()));
-        for (resources, sign) in held.chain([(agent.total(), sign)]) {
-            for (kind, amount) in kinds.amounts_of(resources, counts) {
-                add(&mut self.free, kind, sign.wrapping_mul(amount));
+        for (kind, amount) in kinds.amounts_of(agent.total(), counts) {
+            add(&mut self.capacity, kind, amount.wrapping_mul(sign));
+            add(&mut self.free, kind, amount.wrapping_mul(sign));
+        }
+
+        for holder in &agent.holders {
+            for (kind, amount) in kinds.amounts_of(&holder.held, counts) {
+                add(&mut self.free, kind, amount.wrapping_mul(-sign));
             }
         }
         self.loosened = true;
@@ -381,6 +396,7 @@ impl Allocator {
         let kinds = &mut self.kinds;
 
         // Start as if the cluster were empty: every guarantee lacks its full amount.
+        quotas.capacity.clear();
         quotas.free.clear();
         quotas.required.clear();
         for (quota_ix, quota) in quotas.slots.iter_mut() {

@@ -145,10 +145,6 @@ impl ResourceKinds {
         FreeResources::new(resources, minimum, amounts)
     }
 
-    pub(crate) fn cluster_total(&self) -> Quantities {
-        self.quantities(&self.totals)
-    }
-
     pub(crate) fn add_total(&mut self, amounts: &[Amount]) {
         for (kind, amount) in amounts {
             self.totals[*kind] = self.totals[*kind].wrapping_add(*amount);

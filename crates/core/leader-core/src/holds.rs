@@ -42,14 +42,18 @@ impl StateWorkload<'_> {
         stack.instance(&task.spec.id).is_some_and(|(name, _)| is_service(stack, name))
     }
 
-    fn quota_of_services(&self, includes: impl Fn(&Stack) -> bool) -> Quantities {
+    fn quota_of_services(
+        &self,
+        includes_stack: impl Fn(&Stack) -> bool,
+        includes_agent: impl Fn(&AgentId) -> bool,
+    ) -> Quantities {
         let mut sum = Quantities::default();
-        for stack in self.state.stacks().filter(|stack| includes(stack) && !stack.role.is_preemptible()) {
+        for stack in self.state.stacks().filter(|stack| includes_stack(stack) && !stack.role.is_preemptible())
+        {
             let services = stack.services.iter().filter(|(name, _)| is_service(stack, name));
             let slots = services.flat_map(|(_, service)| service.slots.values());
             for place in slots.filter_map(|slot| slot.place.as_ref()) {
-                // The place of a lost instance must not count against its replacement.
-                if self.state.agent(&place.agent).is_some_and(|agent| agent.silence.is_none()) {
+                if includes_agent(&place.agent) {
                     sum = sum.saturating_add(&place.resources.filter(Resource::counts_in_quota).quantities());
                 }
             }
@@ -73,11 +77,13 @@ impl Workload for StateWorkload<'_> {
     }
 
     fn services_of(&self, team: &str) -> Quantities {
-        self.quota_of_services(|stack| stack.role.top_level() == team)
+        // The place of a lost instance must not count against its replacement.
+        let answers = |agent: &AgentId| self.state.agent(agent).is_some_and(|agent| agent.silence.is_none());
+        self.quota_of_services(|stack| stack.role.top_level() == team, answers)
     }
 
-    fn all_services(&self) -> Quantities {
-        self.quota_of_services(|_| true)
+    fn all_services(&self, includes: impl Fn(&AgentId) -> bool) -> Quantities {
+        self.quota_of_services(|_| true, includes)
     }
 
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {

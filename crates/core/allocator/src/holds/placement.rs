@@ -28,8 +28,8 @@ pub trait Workload {
     /// The quota that the services of a top-level role use.
     fn services_of(&self, team: &str) -> Quantities;
 
-    /// The quota that the services of all roles use.
-    fn all_services(&self) -> Quantities;
+    /// The quota that the services of all roles use on the agents that `includes` accepts.
+    fn all_services(&self, includes: impl Fn(&AgentId) -> bool) -> Quantities;
 
     /// The regular tasks and executors on an agent that belong to no service.
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)>;
@@ -159,17 +159,21 @@ impl Allocator {
 
         let mut unmet = Quantities::default();
         for other in self.quotas.all().filter(|quota| Some(*quota) != entry.quota) {
-            let quota = &self.quotas.get(other).quota;
-            if !quota.guarantees().is_empty() {
-                let services = workload.services_of(quota.role().top_level());
-                unmet = unmet.saturating_add(&quota.guarantees().saturating_sub(&services));
+            let other = self.quotas.get(other);
+            let guarantees = other.unreserved_guarantees(&self.kinds);
+            if !guarantees.is_empty() {
+                let services = workload.services_of(other.quota.role().top_level());
+                unmet = unmet.saturating_add(&guarantees.saturating_sub(&services));
             }
         }
         if unmet.is_empty() {
             return bounds;
         }
 
-        let rest = self.kinds.cluster_total().saturating_sub(&workload.all_services()).saturating_sub(&unmet);
+        let services = workload.all_services(|agent| {
+            self.agents.find(agent).is_some_and(|agent_ix| self.is_offerable(agent_ix))
+        });
+        let rest = self.quotas.capacity(&self.kinds).saturating_sub(&services).saturating_sub(&unmet);
         for (name, _) in unmet.iter() {
             let lowest = bounds.get_exact(name).map_or(rest.get(name), |limit| limit.min(rest.get(name)));
             bounds.set(name.clone(), lowest);

@@ -22,8 +22,9 @@ impl Workload for Running {
         self.service_quota.clone()
     }
 
-    fn all_services(&self) -> Quantities {
-        Resources::sum(self.services.values()).quantities()
+    fn all_services(&self, includes: impl Fn(&AgentId) -> bool) -> Quantities {
+        let included = self.services.iter().filter(|(agent, _)| includes(&AgentId::from(**agent)));
+        Resources::sum(included.map(|(_, resources)| resources)).quantities()
     }
 
     fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {
@@ -250,6 +251,34 @@ fn there_is_no_hold_if_the_services_and_guarantees_of_others_leave_too_little() 
         let mut cluster = Cluster::full();
         cluster.running.services.insert("old", r(services));
         cluster.set_quota("ops", "cpus:2", "");
+        cluster.declare("large", "eng", job("cpus:4"));
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), places);
+    }
+}
+
+#[test]
+fn a_reservation_leaves_room_for_a_hold_only_if_it_meets_a_guarantee() {
+    for (reservation, places) in [("cpus(ops):1", "young"), ("cpus(web):1", "")] {
+        let mut cluster = Cluster::full();
+        cluster.world.add_agent("reserved", reservation);
+        cluster.set_quota("ops", "cpus:5", "");
+        cluster.declare("large", "eng", job("cpus:4"));
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), places);
+    }
+}
+
+#[test]
+fn neither_an_inactive_agent_nor_its_services_count_in_the_room_beside_guarantees() {
+    for (guarantee, places) in [("cpus:4", "young"), ("cpus:5", "")] {
+        let mut cluster = Cluster::full();
+        cluster.set_quota("web", "", "cpus:1");
+        cluster.world.add_agent("inactive", "cpus:2");
+        cluster.running.services.insert("inactive", r("cpus:1"));
+        cluster.set_quota("ops", guarantee, "");
+        cluster.world.update_agent("inactive", |agent| agent.active = false);
+
         cluster.declare("large", "eng", job("cpus:4"));
         cluster.overtake_and_pass(10);
         assert_eq!(cluster.places("large"), places);
