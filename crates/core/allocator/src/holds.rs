@@ -77,7 +77,7 @@ struct WaitingClient {
     is_overtaken: bool,
     /// True if the wait was passed on to the state.
     is_recorded: bool,
-    /// The earliest time of the next search for suitable agents.
+    /// The earliest time of the next search for suitable agents. It also orders the checks of holds.
     next_search: Millis,
 }
 

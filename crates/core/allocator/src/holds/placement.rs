@@ -3,7 +3,10 @@
 //! An agent is *suitable* if constraints, room and quota would allow the task beside services alone. All
 //! other tasks may end. Their run times are unknown, but a task that has run for long tends to run on.
 
-use std::{cmp::Reverse, collections::BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use mesarch_types::{AgentId, Demand, LaunchId, Quantities, Resources};
 
@@ -140,6 +143,24 @@ impl Allocator {
             candidates.push(Candidate { agent_ix, obstacle, quota: place.filter(counts).quantities() });
         }
         candidates
+    }
+
+    /// Returns true if the quotas would allow the tasks of a client's hold beside services alone.
+    pub(super) fn quota_allows_hold(&self, client: ClientIx, workload: &impl Workload) -> bool {
+        let size = &self.holds.waiting[&client].demand.size;
+        let role = &self.clients.get(client).role;
+
+        let mut rooms = BTreeMap::new();
+        let mut quota = Quantities::default();
+        for agent_ix in self.places_of(client) {
+            let room =
+                rooms.entry(agent_ix).or_insert_with(|| usable(self.agents.slots[agent_ix].total(), role));
+            let place = take_up_to(size, room);
+            *room = room.saturating_sub(&place);
+            quota = quota.saturating_add(&place.filter(counts).quantities());
+        }
+
+        excess(&quota, &self.quota_beside_services(client, workload)).is_empty()
     }
 
     /// The most that a client could get under its limit and the guarantees of other roles, if all roles ran

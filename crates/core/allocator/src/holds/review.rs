@@ -56,6 +56,8 @@ impl Allocator {
         for client in owners {
             self.review_hold(client);
         }
+        self.recheck_one_hold(workload);
+
         for applicant in self.applicants() {
             self.try_grant(&applicant, workload);
         }
@@ -130,6 +132,20 @@ impl Allocator {
         if now >= hold.gained_at.saturating_add(timeout) {
             wait.expired_holds = wait.expired_holds.saturating_add(1);
             wait.no_hold_before = now.saturating_add(timeout);
+            self.set_hold(client, None);
+        }
+    }
+
+    /// Ends a hold that the quotas no longer allow, for example after the loss of another agent. The check
+    /// sums up all services, so the holds take turns.
+    fn recheck_one_hold(&mut self, workload: &impl Workload) {
+        let owners = self.owners_in_order().into_iter();
+        let Some(client) = owners.min_by_key(|client| self.holds.waiting[client].next_search) else { return };
+        if let Some(waiting) = self.holds.waiting.get_mut(&client) {
+            waiting.next_search = self.now;
+        }
+
+        if !self.quota_allows_hold(client, workload) {
             self.set_hold(client, None);
         }
     }

@@ -286,6 +286,39 @@ fn neither_an_inactive_agent_nor_its_services_count_in_the_room_beside_guarantee
 }
 
 #[test]
+fn a_hold_ends_when_it_can_no_longer_be_filled() {
+    let changes: [fn(&mut Cluster); 3] = [
+        |cluster| cluster.world.update_agent("old", |agent| agent.active = false),
+        |cluster| cluster.set_quota("ops", "cpus:5", ""),
+        |cluster| cluster.set_quota("eng", "", "cpus:3"),
+    ];
+    for change in changes {
+        let mut cluster = Cluster::with_hold("eng");
+        cluster.set_quota("ops", "cpus:2", "");
+        cluster.pass(1);
+        assert_eq!(cluster.places("large"), "young");
+
+        change(&mut cluster);
+        cluster.pass(1);
+        assert_eq!(cluster.places("large"), "");
+    }
+}
+
+#[test]
+fn the_holds_of_all_roles_are_checked_in_turn() {
+    let mut cluster = Cluster::full();
+    cluster.declare("first", "eng", job("cpus:4"));
+    cluster.declare("second", "ops", job("cpus:4"));
+    cluster.overtake_and_pass(10);
+    assert_ne!(cluster.places("second"), "");
+
+    cluster.set_quota("ops", "", "cpus:3");
+    cluster.pass(2);
+    assert_ne!(cluster.places("first"), "");
+    assert_eq!(cluster.places("second"), "");
+}
+
+#[test]
 fn a_replacement_at_once_takes_what_another_hold_has_gathered() {
     for role in ["eng/web", "ops"] {
         let mut cluster = Cluster::with_hold("eng");
