@@ -20,6 +20,7 @@ mod conditions;
 mod events;
 pub mod explanation;
 pub mod format;
+mod headroom;
 mod health;
 mod list;
 mod lookup;

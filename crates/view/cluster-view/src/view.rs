@@ -29,6 +29,7 @@ use crate::{
     AgentHealth, AgentState, FrameworkState, StackRow, Totals,
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
+    headroom::Headroom,
     reports, stacks,
 };
 
@@ -70,6 +71,7 @@ pub struct View {
     pub(crate) cached_row_problems: OnceLock<Vec<Problem>>,
     pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,
     consumption: OnceLock<BTreeMap<Role, Quantities>>,
+    pub(crate) headroom: OnceLock<Headroom>,
 }
 
 /// A registered or unreachable agent.
@@ -335,6 +337,7 @@ impl View {
             cached_row_problems: OnceLock::new(),
             volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),
+            headroom: OnceLock::new(),
         };
         if !is_restricted || view.shows_hidden_load() {
             view.state_with_load = Some(published.state.clone());

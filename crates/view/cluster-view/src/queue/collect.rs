@@ -14,12 +14,15 @@ use mesarch_state::{
         stack::{Run, Stack, WaitReason},
     },
 };
-use mesarch_types::{AgentId, FrameworkId, Millis, Quantities, Role, Wait, WallMillis, is_allocatable};
+use mesarch_types::{
+    AgentId, Demand, FrameworkId, Millis, Quantities, Role, Wait, WallMillis, is_allocatable,
+};
 
 use super::RankedEntry;
 use crate::{
     AllocationHealth,
     format::shortened,
+    headroom::Headroom,
     messages::{quantities, seconds},
     stacks::runs,
 };
@@ -47,7 +50,7 @@ struct WaitingWork<'a> {
 }
 
 /// Returns the entries in any order.
-pub(super) fn entries(state: &State, allocation: &AllocationHealth) -> Vec<RankedEntry> {
+pub(super) fn entries(state: &State, allocation: &AllocationHealth, headroom: &Headroom) -> Vec<RankedEntry> {
     let mut fitting_sizes = HashMap::new();
     let mut entries = Vec::new();
     for work in waiting_work(state, allocation) {
@@ -56,7 +59,7 @@ pub(super) fn entries(state: &State, allocation: &AllocationHealth) -> Vec<Ranke
         });
         let (cause, reason) = match obstacle(state, &work, fits_an_agent) {
             Some(obstacle) => (Cause::Blocked, obstacle),
-            None => shortage(state, &work),
+            None => shortage(state, &work, headroom),
         };
 
         let id = work.framework.id.as_str();
@@ -185,6 +188,11 @@ impl WaitingWork<'_> {
         self.record.is_some_and(|wait| wait.hold.is_some())
     }
 
+    fn size_of_next_start(&self) -> Quantities {
+        let tasks = if self.is_gang { self.tasks.unwrap_or(1) } else { 1 };
+        Demand { tasks, ..Demand::one_task(self.size.clone()) }.total()
+    }
+
     /// Returns true if the quota limit has no room for one task beside `consumed`. A task of an unknown size
     /// needs some CPUs and memory.
     fn exceeds_limit(&self, state: &State, consumed: &Quantities) -> bool {
@@ -227,7 +235,7 @@ fn obstacle(state: &State, work: &WaitingWork<'_>, fits_an_agent: bool) -> Optio
 }
 
 /// Says what the work lacks at present.
-fn shortage(state: &State, work: &WaitingWork<'_>) -> (Cause, String) {
+fn shortage(state: &State, work: &WaitingWork<'_>, headroom: &Headroom) -> (Cause, String) {
     if work.has_hold() {
         return (Cause::Hold, "room is held for it until enough tasks have ended".to_owned());
     }
@@ -238,9 +246,13 @@ fn shortage(state: &State, work: &WaitingWork<'_>) -> (Cause, String) {
         return (Cause::Quota, WaitReason::Quota.to_string());
     }
 
-    let reason = match work.reason.unwrap_or(WaitReason::Offer) {
-        WaitReason::Resources if work.is_gang => "the gang starts when all its tasks have room".to_owned(),
-        reason => reason.to_string(),
+    let guarantees = headroom.shortage(work.role, &work.size_of_next_start());
+    let reason = match (work.reason.unwrap_or(WaitReason::Offer), guarantees) {
+        (WaitReason::Offer | WaitReason::Resources, Some(text)) => text,
+        (WaitReason::Resources, None) if work.is_gang => {
+            "the gang starts when all its tasks have room".to_owned()
+        }
+        (reason, _) => reason.to_string(),
     };
     if work.record.is_some_and(|wait| wait.expired_holds > 0) {
         return (Cause::Room, format!("{reason}; its hold has expired"));

@@ -67,6 +67,10 @@ impl StackRow {
         if view.leader_has_shortage {
             return format!("the stack is {LEADER_FULL}");
         }
+        if let Some(text) = self.guarantee_text(view, service, slot) {
+            return format!("{text}; ask for less, make room, or have an administrator lower a guarantee");
+        }
+
         let failure = self.failure_text(slot).zip(slot.last_end.as_ref());
         match (slot.wait.map(|(reason, _)| reason), failure) {
             (None | Some(WaitReason::RestartDelay), Some((failure, end))) => {
@@ -79,6 +83,17 @@ impl StackRow {
             }
             (reason, _) => reason.unwrap_or(WaitReason::Offer).to_string(),
         }
+    }
+
+    /// Explains the wait of a slot that gets no offer because of the guarantees of other roles.
+    fn guarantee_text(&self, view: &View, service: &ServiceRow, slot: &Slot) -> Option<String> {
+        // A stack declares a demand only if an agent is large enough. Otherwise, that is the better reason.
+        let declared = view.state.framework(&self.stack.framework)?.demand.as_deref()?;
+        let awaits_room = matches!(slot.wait, Some((WaitReason::Offer | WaitReason::Resources, _)));
+        if !awaits_room || *declared.service != *service.name {
+            return None;
+        }
+        view.headroom().shortage(&self.stack.role, &declared.demand.total())
     }
 
     /// Describes the completed slots of a service. Its dependents may have expected a server.
@@ -521,6 +536,9 @@ impl View {
             }
             _ => (SlotState::Waiting, Some(wait)),
         };
+        let has_no_place = slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable())
+            || row.guarantee_text(self, service, slot).is_some();
+
         StackSlot {
             state: state.into(),
             reason: reason.unwrap_or_default(),
@@ -530,8 +548,7 @@ impl View {
                 .or(record.revision)
                 .unwrap_or_default(),
             failures: slot.failures,
-            is_unplaceable: state == SlotState::Waiting
-                && slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable()),
+            is_unplaceable: state == SlotState::Waiting && has_no_place,
             needs_volume: matches!(
                 slot.wait,
                 Some((WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart, _))

@@ -94,6 +94,38 @@ fn a_job_is_behind_the_tasks_on_its_agents() {
     assert_eq!(lines(&browser(&shop.cluster, None, &["shop"])), ["1 shop/web room: tasks of small"]);
 }
 
+fn guarantee(cluster: &mut Cluster, role: &str, amounts: &str) {
+    let quota = Quota::new(role.into(), amounts.parse().unwrap(), Default::default()).unwrap();
+    cluster
+        .operate("ann", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
+}
+
+#[test]
+fn a_job_says_when_the_free_resources_are_kept_for_guarantees() {
+    for (amounts, is_kept) in [("cpus:7", false), ("cpus:8", true)] {
+        // Only the 8 CPUs of `node1` can meet the guarantee.
+        let mut shop = Shop::new(job(None), false);
+        shop.cluster.agent("reserved", "z", "cpus(third):4");
+        let silent = shop.cluster.agent("silent", "z", "cpus:4");
+        shop.cluster.silence(&silent);
+        guarantee(&mut shop.cluster, "ops", amounts);
+
+        let slot = SlotId::of_task(1, 0);
+        shop.act([ServiceAction::StartRun(None), ServiceAction::SetWait(slot, Some(WaitReason::Offer))]);
+        let demand = Demand::one_task("cpus:1".parse().unwrap());
+        let declared = SlotDemand { service: "web".into(), slot, demand };
+        let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared))));
+        shop.step(StepStack { offers, ..Default::default() });
+
+        let entry = entries(&browser(&shop.cluster, None, &["shop"])).remove(0);
+        let slot = shop.web().slots.remove(0);
+        assert_eq!(slot.is_unplaceable, is_kept);
+        for reason in [entry.reason, slot.reason] {
+            assert_eq!(reason.contains("guarantees of other roles"), is_kept, "{reason}");
+        }
+    }
+}
+
 #[test]
 fn work_that_fills_the_cluster_is_behind_its_own_tasks() {
     let browser = browser(&full_cluster(&[]), None, &["secret-etl"]);

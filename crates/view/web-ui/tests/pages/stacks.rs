@@ -204,7 +204,7 @@ impl Shop {
         self.view_after(0).get(&named(Kind::Stack, "shop"), &healthy()).expect("created").stacks.remove(0)
     }
 
-    fn web(&self) -> cluster::StackService {
+    pub(crate) fn web(&self) -> cluster::StackService {
         self.get().services.remove(0)
     }
 
