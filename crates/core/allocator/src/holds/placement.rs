@@ -16,7 +16,7 @@ use crate::{
     eligibility::Refusal,
     filter::blocked_until,
     hash::mix,
-    index::{AgentIx, ClientIx},
+    index::{AgentIx, ClientIx, QuotaIx},
     quota::counts,
 };
 
@@ -174,18 +174,10 @@ impl Allocator {
         if !bounds.is_empty() {
             bounds = bounds.saturating_sub(&workload.services_of(entry.role.top_level()));
         }
-        if self.guarantee_covers(client, &self.holds.waiting[&client].demand) {
-            return bounds;
-        }
 
         let mut unmet = Quantities::default();
         for other in self.quotas.all().filter(|quota| Some(*quota) != entry.quota) {
-            let other = self.quotas.get(other);
-            let guarantees = other.unreserved_guarantees(&self.kinds);
-            if !guarantees.is_empty() {
-                let services = workload.services_of(other.quota.role().top_level());
-                unmet = unmet.saturating_add(&guarantees.saturating_sub(&services));
-            }
+            unmet = unmet.saturating_add(&self.guarantees_beside_services(other, workload));
         }
         if unmet.is_empty() {
             return bounds;
@@ -195,10 +187,24 @@ impl Allocator {
             self.agents.find(agent).is_some_and(|agent_ix| self.is_offerable(agent_ix))
         });
         let rest = self.quotas.capacity(&self.kinds).saturating_sub(&services).saturating_sub(&unmet);
+        let own =
+            entry.quota.map(|quota| self.guarantees_beside_services(quota, workload)).unwrap_or_default();
         for (name, _) in unmet.iter() {
-            let lowest = bounds.get_exact(name).map_or(rest.get(name), |limit| limit.min(rest.get(name)));
-            bounds.set(name.clone(), lowest);
+            // A role is offered its own guarantee even if the cluster has become too small for all of them.
+            let available = rest.get(name).max(own.get(name));
+            bounds.set(name.clone(), bounds.get_exact(name).map_or(available, |limit| limit.min(available)));
         }
         bounds
+    }
+
+    /// The part of a role's guarantees that neither its reservations nor its services use.
+    fn guarantees_beside_services(&self, quota_ix: QuotaIx, workload: &impl Workload) -> Quantities {
+        let role_quota = self.quotas.get(quota_ix);
+        let guarantees = role_quota.unreserved_guarantees(&self.kinds);
+        if guarantees.is_empty() {
+            return guarantees;
+        }
+
+        guarantees.saturating_sub(&workload.services_of(role_quota.quota.role().top_level()))
     }
 }

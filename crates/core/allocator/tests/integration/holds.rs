@@ -286,6 +286,24 @@ fn neither_an_inactive_agent_nor_its_services_count_in_the_room_beside_guarantee
 }
 
 #[test]
+fn a_guarantee_that_small_tasks_fill_allows_a_hold_after_the_loss_of_an_agent() {
+    for (services, places) in [("cpus:0", "young"), ("cpus:1", "")] {
+        let mut cluster = Cluster::full();
+        cluster.running.service_quota = q(services);
+        cluster.set_quota("batch", "cpus:4", "");
+        cluster.set_quota("ops", "cpus:4", "");
+        cluster.world.update_agent("old", |agent| agent.active = false);
+
+        cluster.declare("large", "batch", job("cpus:4"));
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), places);
+
+        cluster.pass(2);
+        assert_eq!(cluster.places("large"), places);
+    }
+}
+
+#[test]
 fn a_hold_ends_when_it_can_no_longer_be_filled() {
     let changes: [fn(&mut Cluster); 3] = [
         |cluster| cluster.world.update_agent("old", |agent| agent.active = false),
