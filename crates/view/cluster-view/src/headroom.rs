@@ -57,7 +57,7 @@ impl Headroom {
         }
     }
 
-    /// Returns the reason why `role` cannot get `size` now, if the guarantees of other roles are a cause.
+    /// Returns the reason why `role` cannot get `size` now, if the guarantees of other roles are the cause.
     pub(crate) fn shortage(&self, role: &Role, size: &Quantities) -> Option<String> {
         if role.is_preemptible() {
             return None;
@@ -71,9 +71,11 @@ impl Headroom {
 
         // A role can use its reservations and its own guarantee, whatever other roles lack.
         let needs = size.saturating_sub(self.reserved.get(&team).unwrap_or(&none));
-        let (name, _) = needs.iter().find(|(name, needed)| {
-            !kept.get(name).is_zero() && *needed > spare.get(name) && *needed > own.get(name)
-        })?;
+        if !self.unreserved.contains(&needs) {
+            return None;
+        }
+
+        let (name, _) = needs.iter().find(|(name, needed)| *needed > spare.get(name).max(own.get(name)))?;
         Some(format!("{name}: too little is free beside what is kept for the guarantees of other roles"))
     }
 }
@@ -110,8 +112,9 @@ mod tests {
     }
 
     #[test]
-    fn guarantees_are_not_blamed_in_a_full_cluster() {
-        let headroom = Headroom { unused_guarantees_sum: cpus(2), ..Headroom::default() };
-        assert_eq!(headroom.shortage(&"web".into(), &cpus(1)), None);
+    fn guarantees_are_not_blamed_if_too_little_is_free_anyway() {
+        let headroom =
+            Headroom { unreserved: cpus(1), unused_guarantees_sum: cpus(2), ..Headroom::default() };
+        assert_eq!(headroom.shortage(&"web".into(), &cpus(2)), None);
     }
 }

@@ -87,8 +87,14 @@ impl StackRow {
 
     /// Explains the wait of a slot that gets no offer because of the guarantees of other roles.
     fn guarantee_text(&self, view: &View, service: &ServiceRow, slot: &Slot) -> Option<String> {
+        // A hold exists only while the guarantees leave enough, so its owner waits for tasks to end.
+        let framework = view.state.framework(&self.stack.framework)?;
+        if framework.waits.get(&self.stack.role).is_some_and(|wait| wait.hold.is_some()) {
+            return None;
+        }
+
         // A stack declares a demand only if an agent is large enough. Otherwise, that is the better reason.
-        let declared = view.state.framework(&self.stack.framework)?.demand.as_deref()?;
+        let declared = framework.demand.as_deref()?;
         let awaits_room = matches!(slot.wait, Some((WaitReason::Offer | WaitReason::Resources, _)));
         if !awaits_room || *declared.service != *service.name {
             return None;

@@ -11,7 +11,7 @@ use mesarch_state::{
     model::stack::{ServiceSpec, SlotId, WaitReason},
 };
 use mesarch_types::{
-    Demand, Millis, Quota, Wait,
+    Demand, Hold, HoldPrecedence, Millis, Quota, Wait,
     acl::{Acls, Permissions},
     team::{Rights, Team},
 };
@@ -123,6 +123,20 @@ fn a_job_says_when_the_free_resources_are_kept_for_guarantees() {
         for reason in [entry.reason, slot.reason] {
             assert_eq!(reason.contains("guarantees of other roles"), is_kept, "{reason}");
         }
+
+        let hold = Hold {
+            precedence: HoldPrecedence::Ordinary,
+            places: Vec::new(),
+            since: Millis::ZERO,
+            missing: Default::default(),
+            gained_at: Millis::ZERO,
+        };
+        let stack = shop.cluster.state.stacks().next().unwrap();
+        let wait = Wait { hold: Some(hold), ..Wait::default() };
+        let waits = vec![(stack.framework.clone(), stack.role.clone(), Some(wait))];
+        shop.cluster.apply(Command::RecordWaits(RecordWaits { waits }));
+        let reason = shop.web().slots.remove(0).reason;
+        assert!(!reason.contains("guarantees"), "{reason}");
     }
 }
 
