@@ -226,9 +226,13 @@ impl Allocator {
     }
 
     /// Returns true if the client's top-level role has no hold, or one that must yield.
+    ///
+    /// A guarantee gives no precedence within the role. The room that a hold gathers looks like unused
+    /// guarantee, so each small task would take the hold over.
     fn is_first_in_team(&self, client: ClientIx, precedence: HoldPrecedence) -> bool {
         let Some((owner, hold)) = self.hold_of_team(&self.clients.get(client).role) else { return true };
-        self.yields_to(owner, client) || (precedence < hold.precedence && !self.yields_to(client, owner))
+        let is_more_urgent = precedence == HoldPrecedence::Replacement && hold.precedence != precedence;
+        is_more_urgent || self.yields_to(owner, client)
     }
 
     /// Returns true for a waiting job and a waiting service of one role. A job's hold can last for hours, and

@@ -360,6 +360,17 @@ fn a_replacement_that_still_waits_after_an_offer_gets_its_next_hold_at_once() {
 }
 
 #[test]
+fn a_small_task_that_the_guarantee_covers_does_not_take_over_a_hold() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.set_quota("eng", "cpus:2", "");
+    cluster.declare("small", "eng", job("cpus:1"));
+    cluster.pass(9);
+    cluster.free("young", "cpus:1");
+    cluster.pass(2);
+    assert_eq!([cluster.places("large"), cluster.places("small")], ["young", ""]);
+}
+
+#[test]
 fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
     let mut cluster = Cluster::full();
     for (id, role) in [("first", "eng/a"), ("second", "eng/b"), ("other", "ops")] {

@@ -53,6 +53,18 @@ fn a_guarantee_in_pieces_is_gathered_on_one_agent() {
 }
 
 #[test]
+fn a_large_task_starts_beside_a_stream_that_fills_the_guarantee_of_its_role() {
+    Cluster::assert_median(92.0, |cluster| {
+        cluster.set_guarantee("a", "cpus:6");
+        cluster.set_guarantee("idle", "cpus:10");
+        cluster.submit(Work { seconds: (20, 60), ..Work::stream("stream", "a") });
+        cluster.run(5);
+        cluster.submit(large("a"));
+        cluster.seconds_until_start("large")
+    });
+}
+
+#[test]
 fn a_hold_survives_failovers() {
     let mut cluster = Cluster::new(1);
     cluster.submit(Work::stream("stream", "b"));
