@@ -103,6 +103,7 @@ impl Allocator {
     /// Makes a plan; see [`Allocator::plan`].
     pub(crate) fn run(&mut self, now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
         self.advance_interval(now);
+        self.expire_lost_quota(now);
         self.revisit_for_renewed();
 
         let offers_max = offers_max.min(self.rate_limit.available(now));

@@ -354,8 +354,8 @@ impl Allocator {
             return Some(next_tick.max(now));
         }
 
-        let filter_end = self.filters.first_end()?;
-        Some(self.config.tick_from(filter_end).max(next_tick).max(now))
+        let first_end = self.filters.first_end().into_iter().chain(self.next_lost_quota_expiry()).min()?;
+        Some(self.config.tick_from(first_end).max(next_tick).max(now))
     }
 
     /// Returns the offers to propose, at most `offers_max` and as many as the rate limit allows. `now` is

@@ -11,17 +11,19 @@
 //! | end holds, and decide who gets one | `review.rs` | once per second while a client waits |
 //! | choose the agents of a new hold | `placement.rs` | in a review |
 //! | offer the holds that fit, and book the others | `booking.rs` | at the start of each plan |
+//! | keep quota for replacements that are not declared yet | `lost_quota.rs` | after an agent's removal |
 //!
 //! A hold is booked only for the duration of a plan, so the permanent accounting always equals that of the
 //! state. The leader copies waits to the state, from which its successor restores them. An outdated copy
 //! is safe: its hold ends like any other.
 
 mod booking;
+mod lost_quota;
 mod placement;
 mod queue;
 mod review;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mesarch_types::{
     AgentId, Demand, DemandKind, FrameworkId, Hold, Millis, Quantities, Resources, Role, Wait, is_allocatable,
@@ -30,6 +32,7 @@ use mesarch_types::{
 pub use placement::Workload;
 pub use queue::{QueuedClient, smallest_offer};
 
+use self::lost_quota::LostQuota;
 use crate::{
     allocator::Allocator,
     bit_set::BitSet,
@@ -63,6 +66,8 @@ pub(crate) struct Holds {
     /// The waits that the state does not know yet; `None` for those that have ended.
     changed: BTreeMap<(FrameworkId, Role), Option<Wait>>,
     next_review: Millis,
+    /// The quota of services whose agents were removed recently, the oldest first.
+    lost_quota: VecDeque<LostQuota>,
     /// The free resources that belong to holds. Empty unless the holds are booked.
     pub(crate) gathered: BTreeMap<AgentIx, Resources>,
 }

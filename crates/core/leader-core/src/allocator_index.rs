@@ -21,6 +21,7 @@ use mesarch_types::{
 use crate::{
     borrowers::{Borrowers, adds_borrower, has_borrowers, regular_part},
     config::Config,
+    holds::is_loss_of_services,
 };
 
 /// The allocator, with a record of the operator settings that were applied to it.
@@ -244,7 +245,12 @@ impl AllocatorIndex {
                     );
                 }
             }
-            Change::Released { holding, how } => self.release(holding, *how, now),
+            Change::Released { holding, how } => {
+                self.release(holding, *how, now);
+                if is_loss_of_services(state, holding) {
+                    self.allocator.keep_lost_quota(&holding.role, &holding.resources, now);
+                }
+            }
             Change::InverseOfferAdded { framework, agent } => {
                 self.allocator.add_inverse_offer(framework, agent)
             }

@@ -3,7 +3,7 @@
 use mesarch_allocator::{Allocator, Workload};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
-    Command, State,
+    Command, Holding, State,
     command::RecordWaits,
     model::{Task, stack::Stack},
 };
@@ -23,6 +23,16 @@ pub(crate) fn review(context: &mut StepContext<'_>, allocator: &mut Allocator) {
     for piece in waits.chunks(WAITS_PER_COMMAND_MAX) {
         context.propose_with_retry(Command::RecordWaits(RecordWaits { waits: piece.to_vec() }));
     }
+}
+
+/// Returns true if a regular stack with services has released resources, and their agent is removed.
+pub(crate) fn is_loss_of_services(state: &State, released: &Holding) -> bool {
+    if state.agent(&released.agent).is_some() || released.role.is_preemptible() {
+        return false;
+    }
+
+    let Some(stack) = state.stack_of(&released.framework) else { return false };
+    stack.services.keys().any(|name| is_service(stack, name))
 }
 
 struct StateWorkload<'a> {

@@ -1,6 +1,6 @@
 //! Offers the holds that fit, and lets the others count as used for the rest of a plan.
 
-use mesarch_types::{FrameworkId, Millis, Resources, Role};
+use mesarch_types::{DemandKind, FrameworkId, Millis, Resources, Role};
 
 use super::{fits, take_up_to, usable};
 use crate::{
@@ -29,8 +29,20 @@ pub(crate) struct HoldBooking {
 impl Allocator {
     /// Offers or books each hold. Only the holds that come before a hold count against it.
     pub(crate) fn serve_holds(&mut self, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
+        let (replacements, others) = self
+            .owners_in_order()
+            .into_iter()
+            .partition(|client| self.holds.waiting[client].demand.kind == DemandKind::Replacement);
+
+        let mut bookings = self.offer_or_book(replacements, cycle);
+        self.book_lost_quota(1);
+        bookings.extend(self.offer_or_book(others, cycle));
+        bookings
+    }
+
+    fn offer_or_book(&mut self, owners: Vec<ClientIx>, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
         let mut bookings = Vec::new();
-        for client in self.owners_in_order() {
+        for client in owners {
             if cycle.plans.len() >= cycle.offers_max || !self.offer_hold(client, cycle) {
                 bookings.push(self.book_hold(client));
             }
@@ -47,10 +59,12 @@ impl Allocator {
                 bookings.push(self.book_hold(client));
             }
         }
+        self.book_lost_quota(1);
         bookings
     }
 
     pub(crate) fn unbook_holds(&mut self, bookings: &[HoldBooking]) {
+        self.book_lost_quota(-1);
         for booking in bookings {
             self.tree.subtract_held(self.clients.get(booking.client).leaf, &booking.share);
             self.book_hold_in_quota(booking, -1);

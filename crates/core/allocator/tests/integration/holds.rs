@@ -371,6 +371,34 @@ fn a_small_task_that_the_guarantee_covers_does_not_take_over_a_hold() {
 }
 
 #[test]
+fn lost_quota_is_kept_for_10_seconds() {
+    let mut cluster = Cluster::full();
+    cluster.set_quota("batch", "", "cpus:8");
+    cluster.world.allocator.keep_lost_quota(&"batch".into(), &r("cpus:2"), cluster.world.now);
+    cluster.free("old", "cpus:3");
+    cluster.world.expect(&[("stream", "batch", "old", "cpus:1")]);
+
+    cluster.pass(9);
+    cluster.world.expect(&[]);
+    assert!(cluster.world.allocator.next_plan_wake(cluster.world.now).is_some());
+    cluster.pass(1);
+    cluster.world.expect(&[("stream", "batch", "old", "cpus:2")]);
+}
+
+#[test]
+fn only_the_hold_of_a_replacement_gets_lost_quota() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.set_quota("eng", "", "cpus:4");
+    cluster.world.allocator.keep_lost_quota(&"eng".into(), &r("cpus:4"), cluster.world.now);
+    cluster.free("young", "cpus:4");
+    cluster.world.expect(&[]);
+
+    cluster.declare("web", "eng", Demand { kind: DemandKind::Replacement, ..job("cpus:4") });
+    cluster.review();
+    cluster.world.expect(&[("web", "eng", "young", "cpus:4")]);
+}
+
+#[test]
 fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
     let mut cluster = Cluster::full();
     for (id, role) in [("first", "eng/a"), ("second", "eng/b"), ("other", "ops")] {

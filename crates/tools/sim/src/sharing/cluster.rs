@@ -2,7 +2,7 @@
 
 use mesarch_state::{
     Command,
-    command::{SetPolicy, SetPriorities, SetWeights},
+    command::{MarkAgentGone, SetPolicy, SetPriorities, SetWeights},
 };
 use mesarch_types::{Millis, Priority, Quantities, Role, Weight};
 
@@ -126,6 +126,17 @@ impl Cluster {
         let task = self.world.sharing.tasks_of(name).find(|task| task.is_running());
         let agent = task.expect("the work has a running task").agent;
         self.world.lose_power(agent);
+    }
+
+    /// Like [`Self::lose_agent_of`], and an operator marks the agent gone at once.
+    pub fn remove_agent_of(&mut self, name: &str) {
+        let mut tasks = self.world.master.state.tasks();
+        let task = tasks.find(|task| task.framework.as_str() == name).expect("the stack has a task");
+        let agent = task.agent.clone();
+        drop(tasks);
+
+        self.lose_agent_of(name);
+        self.world.order(Command::MarkAgentGone(MarkAgentGone { agent }));
     }
 
     /// Kills the leader. Another one is elected within 3 s.

@@ -1,6 +1,6 @@
 //! Holds let large tasks start among small ones, and waste little.
 
-use mesarch_sim::sharing::{Cluster, Kind, OfferAnswer, Work};
+use mesarch_sim::sharing::{Cluster, ENDLESS, Kind, OfferAnswer, Work};
 
 use super::{assert_at_most, blockers, large};
 
@@ -62,6 +62,27 @@ fn a_large_task_starts_beside_a_stream_that_fills_the_guarantee_of_its_role() {
         cluster.submit(large("a"));
         cluster.seconds_until_start("large")
     });
+}
+
+#[test]
+fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_is_gone() {
+    let quotas: [fn(&mut Cluster); 2] = [
+        |cluster| cluster.set_limit("a", "cpus:6"),
+        |cluster| {
+            cluster.set_guarantee("a", "cpus:6");
+            cluster.set_guarantee("idle", "cpus:10");
+        },
+    ];
+    for set_quotas in quotas {
+        let mut cluster = Cluster::new(4);
+        set_quotas(&mut cluster);
+        cluster.start(Work { cpus: 4, ..Work::service("web", "a") });
+        cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
+        cluster.run(20);
+
+        cluster.remove_agent_of("web");
+        assert_at_most(cluster.seconds_until_start("web"), 5.0);
+    }
 }
 
 #[test]
