@@ -30,6 +30,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum time for any wait. A test that needs longer has failed.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// Maximum wait for a snapshot that a halted node still writes. After a disk fault, its file can remain.
+const SNAPSHOT_WRITER_WAIT: Duration = Duration::from_secs(5);
 
 /// Timers of every node whose test chooses no others. A busy machine causes no election with them.
 const PATIENT_TIMING: Timing = Timing {
@@ -470,6 +472,13 @@ impl Cluster {
         let node = self.nodes.remove(&id).unwrap();
         assert_eq!(node.handle.fatal().reason(), None, "node {id}");
         node.running.halt().await.unwrap();
+
+        // A real process takes its threads with it. Here, the writer of a snapshot can outlive its node.
+        let snapshots = self.disks[&id].0.path().join("snapshots");
+        let deadline = Instant::now() + SNAPSHOT_WRITER_WAIT;
+        while has_unfinished_file(&snapshots) && Instant::now() < deadline {
+            sleep(Duration::from_millis(10)).await;
+        }
     }
 
     pub(crate) async fn halt_all(&mut self) {
@@ -556,6 +565,11 @@ pub(crate) async fn until<T>(mut probe: impl FnMut() -> Option<T>) -> T {
         assert!(Instant::now() < deadline, "it did not happen in time");
         sleep(Duration::from_millis(2)).await;
     }
+}
+
+fn has_unfinished_file(folder: &Path) -> bool {
+    let Ok(entries) = std::fs::read_dir(folder) else { return false };
+    entries.flatten().any(|entry| entry.path().extension().is_some_and(|extension| extension == "unfinished"))
 }
 
 /// Default options, with [`PATIENT_TIMING`].
