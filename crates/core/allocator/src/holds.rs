@@ -86,6 +86,13 @@ struct WaitingClient {
     next_search: Millis,
 }
 
+impl WaitingClient {
+    /// Returns true while the client gets no hold, because one has expired or a search has failed.
+    fn is_paused(&self, now: Millis) -> bool {
+        now < self.wait.no_hold_before.max(self.next_search)
+    }
+}
+
 impl Allocator {
     /// Updates what a framework waits for. Call it after [`Allocator::set_framework`].
     ///

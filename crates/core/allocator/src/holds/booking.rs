@@ -20,7 +20,8 @@ pub(crate) struct HoldBooking {
     client: ClientIx,
     /// The whole hold, which counts in shares.
     share: Vec<Amount>,
-    /// The unreserved part that is free already. It uses quota, and is no headroom for guarantees.
+    /// The unreserved part that is free already, or the whole demand of a replacement without a hold. It uses
+    /// quota, and is no headroom for guarantees.
     gathered: Vec<Amount>,
     /// The part that others still use. It only uses quota.
     missing: Vec<Amount>,
@@ -29,10 +30,11 @@ pub(crate) struct HoldBooking {
 impl Allocator {
     /// Offers or books each hold. Only the holds that come before a hold count against it.
     pub(crate) fn serve_holds(&mut self, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
-        let (replacements, others) = self
+        let (mut replacements, others): (Vec<ClientIx>, Vec<ClientIx>) = self
             .owners_in_order()
             .into_iter()
             .partition(|client| self.holds.waiting[client].demand.kind == DemandKind::Replacement);
+        replacements.extend(self.replacements_in_line());
 
         let mut bookings = self.offer_or_book(replacements, cycle);
         self.book_lost_quota(1);
@@ -40,9 +42,29 @@ impl Allocator {
         bookings
     }
 
-    fn offer_or_book(&mut self, owners: Vec<ClientIx>, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
+    /// The replacements in roles with quota that wait for their turn to get a hold.
+    ///
+    /// A lost agent can free the quota of several services, but a role has one hold at a time. The other
+    /// replacements are therefore served like holds without a place, so that no waiting task takes their
+    /// quota.
+    fn replacements_in_line(&self) -> Vec<ClientIx> {
+        if self.quotas.is_empty() {
+            return Vec::new();
+        }
+
+        let mut replacements = Vec::new();
+        for (client, waiting) in self.holds.without_hold() {
+            let has_quota = self.clients.get(client).quota.is_some();
+            if waiting.demand.kind == DemandKind::Replacement && has_quota && !waiting.is_paused(self.now) {
+                replacements.push(client);
+            }
+        }
+        replacements
+    }
+
+    fn offer_or_book(&mut self, clients: Vec<ClientIx>, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
         let mut bookings = Vec::new();
-        for client in owners {
+        for client in clients {
             if cycle.plans.len() >= cycle.offers_max || !self.offer_hold(client, cycle) {
                 bookings.push(self.book_hold(client));
             }
@@ -54,7 +76,7 @@ impl Allocator {
     pub(crate) fn book_holds(&mut self, except: &FrameworkId) -> Vec<HoldBooking> {
         let except = self.clients.framework(except);
         let mut bookings = Vec::new();
-        for client in self.owners_in_order() {
+        for client in self.owners_in_order().into_iter().chain(self.replacements_in_line()) {
             if Some(self.clients.get(client).framework) != except {
                 bookings.push(self.book_hold(client));
             }
@@ -137,6 +159,13 @@ impl Allocator {
         let size = self.holds.waiting[&client].demand.size.clone();
         let mut booking =
             HoldBooking { client, share: Vec::new(), gathered: Vec::new(), missing: Vec::new() };
+        if !self.holds.owners.has(client.0) {
+            booking.gathered =
+                size.iter().map(|(name, amount)| (self.kinds.number(name), amount.0)).collect();
+            // No event marks the end of this booking, so the next interval plans again.
+            self.quotas.loosened = true;
+        }
+
         for agent_ix in self.places_of(client) {
             let gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
             let gathered = self.beside_guarantees(client, gathered, &booking.gathered);

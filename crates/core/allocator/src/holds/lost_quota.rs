@@ -11,7 +11,7 @@ use crate::{allocator::Allocator, quota::counts};
 /// Time for which the quota is kept.
 const KEPT_FOR: Millis = Millis::from_secs(10);
 
-/// Quota that counts as used for all clients, except for the holds of replacements.
+/// Quota that counts as used for all clients, except for replacements.
 #[derive(Debug)]
 pub(super) struct LostQuota {
     role: Role,

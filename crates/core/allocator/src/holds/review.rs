@@ -174,7 +174,7 @@ impl Allocator {
             let precedence = self.precedence(client, &waiting.demand);
             let has_waited = precedence == HoldPrecedence::Replacement
                 || self.now.saturating_sub(waiting.wait.since) >= HOLD_AFTER;
-            let is_paused = self.now < waiting.wait.no_hold_before.max(waiting.next_search);
+            let is_paused = waiting.is_paused(self.now);
             let hoards = self.clients.hoarding.has(client.0);
             if has_waited && !is_paused && !hoards && self.is_first_in_team(client, precedence) {
                 let takes_over = self.hold_of_team(&self.clients.get(client).role).is_some();

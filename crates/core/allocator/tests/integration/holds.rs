@@ -399,6 +399,34 @@ fn only_the_hold_of_a_replacement_gets_lost_quota() {
 }
 
 #[test]
+fn a_replacement_that_waits_for_the_hold_of_its_role_keeps_its_quota() {
+    let mut cluster = Cluster::full();
+    cluster.set_quota("batch", "", "cpus:8");
+    for id in ["first", "second"] {
+        let agents = Some(["young".into()].into());
+        cluster.declare(id, "batch", Demand { kind: DemandKind::Replacement, agents, ..job("cpus:1") });
+    }
+    cluster.review();
+    cluster.world.freed("stream", "batch", "old", "cpus:3");
+
+    let offers = cluster.world.allocator.plan(cluster.world.now, MANY);
+    let offered = Resources::sum(offers.iter().map(|offer| &offer.resources));
+    assert_eq!(offered.quantities(), q("cpus:1"));
+}
+
+#[test]
+fn a_hopeless_replacement_keeps_no_quota() {
+    let mut cluster = Cluster::full();
+    cluster.set_quota("batch", "", "cpus:8");
+    cluster.declare("web", "batch", Demand { kind: DemandKind::Replacement, ..job("cpus:5") });
+    cluster.free("old", "cpus:1");
+    cluster.world.expect(&[]);
+
+    cluster.pass(2);
+    cluster.world.expect(&[("stream", "batch", "old", "cpus:1")]);
+}
+
+#[test]
 fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
     let mut cluster = Cluster::full();
     for (id, role) in [("first", "eng/a"), ("second", "eng/b"), ("other", "ops")] {

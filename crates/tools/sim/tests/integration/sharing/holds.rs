@@ -86,6 +86,24 @@ fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_is_gone() {
 }
 
 #[test]
+fn waiting_tasks_do_not_take_the_quota_of_several_services_whose_agent_loses_power() {
+    let services = ["a1", "a2", "a3", "a4", "a5", "a6"];
+    for seed in 0..5 {
+        let mut cluster = Cluster::with_agents(seed, &["cpus:16;mem:4096;ports:[31000-31007]"; 2]);
+        cluster.set_limit("a", "cpus:14");
+        for name in services {
+            cluster.start(Work { cpus: 2, ..Work::service(name, "a") });
+        }
+        cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
+        cluster.run(70);
+
+        cluster.lose_agent_of("a1");
+        cluster.run(20);
+        assert_eq!(services.map(|name| cluster.running(name)), [1; 6], "seed {seed}");
+    }
+}
+
+#[test]
 fn a_hold_survives_failovers() {
     let mut cluster = Cluster::new(1);
     cluster.submit(Work::stream("stream", "b"));
