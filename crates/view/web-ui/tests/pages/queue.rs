@@ -95,7 +95,8 @@ fn a_job_is_behind_the_tasks_on_its_agents() {
 }
 
 fn guarantee(cluster: &mut Cluster, role: &str, amounts: &str) {
-    let quota = Quota::new(role.into(), amounts.parse().unwrap(), Default::default()).unwrap();
+    let amounts = amounts.parse().expect("well-formed");
+    let quota = Quota::new(role.into(), amounts, Default::default()).expect("a valid quota");
     cluster
         .operate("ann", Command::SetQuota(SetQuota { quotas: vec![quota], force: true, must_exist: None }));
 }
