@@ -11,7 +11,7 @@
 //! | end holds, and decide who gets one | `review.rs` | once per second while a client waits |
 //! | choose the agents of a new hold | `placement.rs` | in a review |
 //! | offer the holds that fit, and book the others | `booking.rs` | at the start of each plan |
-//! | keep quota for replacements that are not declared yet | `lost_quota.rs` | after an agent's removal |
+//! | keep quota for replacements that are not declared yet | `lost_quota.rs` | after a removal or failover |
 //!
 //! A hold is booked only for the duration of a plan, so the permanent accounting always equals that of the
 //! state. The leader copies waits to the state, from which its successor restores them. An outdated copy
@@ -23,7 +23,7 @@ mod placement;
 mod queue;
 mod review;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_types::{
     AgentId, Demand, DemandKind, FrameworkId, Hold, Millis, Quantities, Resources, Role, Wait, is_allocatable,
@@ -66,8 +66,7 @@ pub(crate) struct Holds {
     /// The waits that the state does not know yet; `None` for those that have ended.
     changed: BTreeMap<(FrameworkId, Role), Option<Wait>>,
     next_review: Millis,
-    /// The quota of services whose agents were removed recently, the oldest first.
-    lost_quota: VecDeque<LostQuota>,
+    lost_quota: Option<LostQuota>,
     /// The free resources that belong to holds. Empty unless the holds are booked.
     pub(crate) gathered: BTreeMap<AgentIx, Resources>,
 }

@@ -21,7 +21,6 @@ use mesarch_types::{
 use crate::{
     borrowers::{Borrowers, adds_borrower, has_borrowers, regular_part},
     config::Config,
-    holds::is_loss_of_services,
 };
 
 /// The allocator, with a record of the operator settings that were applied to it.
@@ -36,6 +35,8 @@ pub(crate) struct AllocatorIndex {
     applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
+    /// True after a rebuild or the removal of an agent, until the allocator knows the lost quota.
+    pub(crate) must_count_lost_quota: bool,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
@@ -62,6 +63,7 @@ impl AllocatorIndex {
             registry,
             applied: AppliedSettings::default(),
             conditions: BTreeMap::new(),
+            must_count_lost_quota: true,
         };
         index.set_allocation_settings(state);
 
@@ -212,6 +214,7 @@ impl AllocatorIndex {
             Change::AgentRemoved(id) => {
                 self.conditions.remove(id);
                 self.allocator.remove_agent(id);
+                self.must_count_lost_quota = true;
             }
             Change::Framework(id) => {
                 if let Some(framework) = state.framework(id) {
@@ -245,12 +248,7 @@ impl AllocatorIndex {
                     );
                 }
             }
-            Change::Released { holding, how } => {
-                self.release(holding, *how, now);
-                if is_loss_of_services(state, holding) {
-                    self.allocator.keep_lost_quota(&holding.role, &holding.resources, now);
-                }
-            }
+            Change::Released { holding, how } => self.release(holding, *how, now),
             Change::InverseOfferAdded { framework, agent } => {
                 self.allocator.add_inverse_offer(framework, agent)
             }

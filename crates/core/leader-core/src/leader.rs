@@ -276,7 +276,7 @@ impl Components {
         self.removals.run(context, &self.links);
         rescind_expired(context, &mut self.index);
         if self.planner.in_flight().is_none() {
-            holds::review(context, &mut self.index.allocator);
+            holds::review(context, &mut self.index);
         }
         self.planner.run(context, &mut self.index);
         self.inverse.run(context, &mut self.index);

@@ -14,7 +14,7 @@ use crate::{
     context::{Member, ServiceView, Target},
     data,
     orders::Retirement,
-    replacement::{is_in_stall_delay, must_return, restart_time, stops_first},
+    replacement::{is_in_restart_delay, is_in_stall_delay, must_return, stops_first},
     spread::Spread,
     unknown,
 };
@@ -203,10 +203,10 @@ fn start<'a>(view: &ServiceView<'a>, target: Target<'a>, defect: Option<StopReas
 
     if others.len() > 1 || is_excluded || has_neighbor {
         Need::Wait(WaitReason::Predecessor)
-    } else if view.context.is_due(restart_time(&view.spec.restart, target.slot)) {
-        Need::Start(defect)
-    } else {
+    } else if is_in_restart_delay(view, target.slot) {
         Need::Wait(WaitReason::RestartDelay)
+    } else {
+        Need::Start(defect)
     }
 }
 

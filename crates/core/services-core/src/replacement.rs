@@ -91,7 +91,16 @@ pub(crate) fn stall_delay_end(target: Target<'_>) -> Option<Millis> {
     Some(stalls.last_at.saturating_add(STALL_DELAY))
 }
 
-/// Returns the cluster time before which a slot gets no new instance.
+/// Returns true if the slot of a service must wait after a failure.
+///
+/// The delay ends if the agent of the failed instance leaves the cluster. The slot has then lost its place,
+/// and waiting tasks would take the room and the quota that it needs.
+pub(crate) fn is_in_restart_delay(view: &ServiceView<'_>, slot: &Slot) -> bool {
+    let has_agent = slot.last_failure().is_some_and(|end| view.context.state.agent(&end.agent).is_some());
+    has_agent && !view.context.is_due(restart_time(&view.spec.restart, slot))
+}
+
+/// Returns the cluster time at which the restart delay of a slot ends.
 pub fn restart_time(policy: &RestartPolicy, slot: &Slot) -> Millis {
     let Some(end) = slot.last_failure() else { return Millis::ZERO };
     if end.seeks_path {

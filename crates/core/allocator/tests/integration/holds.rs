@@ -374,7 +374,7 @@ fn a_small_task_that_the_guarantee_covers_does_not_take_over_a_hold() {
 fn lost_quota_is_kept_for_10_seconds() {
     let mut cluster = Cluster::full();
     cluster.set_quota("batch", "", "cpus:8");
-    cluster.world.allocator.keep_lost_quota(&"batch".into(), &r("cpus:2"), cluster.world.now);
+    cluster.world.allocator.keep_lost_quota(vec![("batch".into(), q("cpus:2"))], cluster.world.now);
     cluster.free("old", "cpus:3");
     cluster.world.expect(&[("stream", "batch", "old", "cpus:1")]);
 
@@ -389,7 +389,7 @@ fn lost_quota_is_kept_for_10_seconds() {
 fn only_the_hold_of_a_replacement_gets_lost_quota() {
     let mut cluster = Cluster::with_hold("eng");
     cluster.set_quota("eng", "", "cpus:4");
-    cluster.world.allocator.keep_lost_quota(&"eng".into(), &r("cpus:4"), cluster.world.now);
+    cluster.world.allocator.keep_lost_quota(vec![("eng".into(), q("cpus:4"))], cluster.world.now);
     cluster.free("young", "cpus:4");
     cluster.world.expect(&[]);
 

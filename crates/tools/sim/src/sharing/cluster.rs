@@ -115,7 +115,13 @@ impl Cluster {
     /// Lets time pass.
     #[track_caller]
     pub fn run(&mut self, seconds: u64) {
-        self.world.play_for(Millis::from_secs(seconds));
+        self.run_millis(seconds * 1000);
+    }
+
+    /// Like [`Self::run`], in milliseconds.
+    #[track_caller]
+    pub fn run_millis(&mut self, millis: u64) {
+        self.world.play_for(Millis(millis));
         if let Some(violation) = &self.world.watch.violation {
             panic!("{violation}");
         }
@@ -130,10 +136,10 @@ impl Cluster {
 
     /// Like [`Self::lose_agent_of`], and an operator marks the agent gone at once.
     pub fn remove_agent_of(&mut self, name: &str) {
-        let mut tasks = self.world.master.state.tasks();
-        let task = tasks.find(|task| task.framework.as_str() == name).expect("the stack has a task");
+        let started = self.world.sharing.tasks_of(name).find(|task| task.is_running());
+        let id = &started.expect("the work has a running task").id;
+        let task = self.world.master.state.task(&name.into(), id).expect("the leader knows the task");
         let agent = task.agent.clone();
-        drop(tasks);
 
         self.lose_agent_of(name);
         self.world.order(Command::MarkAgentGone(MarkAgentGone { agent }));

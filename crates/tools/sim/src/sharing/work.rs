@@ -38,6 +38,8 @@ pub struct Work {
     pub stop_seconds: u64,
     /// True if the agent cannot shorten that time, as with a hung Docker Engine.
     pub survives_sigkill: bool,
+    /// Stacks only: `restart_policy.delay`.
+    pub restart_delay_seconds: Option<u64>,
     /// Jobs only: `max_attempts`.
     pub attempts: Option<u32>,
     /// Jobs only: `timeout`.
@@ -94,6 +96,7 @@ impl Work {
             seconds: (20, 40),
             stop_seconds: 0,
             survives_sigkill: false,
+            restart_delay_seconds: None,
             attempts: None,
             timeout_seconds: None,
             is_gang: false,
@@ -152,11 +155,14 @@ impl Work {
             timeout_ms: self.timeout_seconds.map(|seconds| seconds * 1000),
             ..Default::default()
         };
-        let service = pb::Service {
+        let mut service = pb::Service {
             name: self.name.to_owned(),
             job: is_job.then_some(job),
             ..PLAIN.service("work", self.tasks, &self.scalars())
         };
+        if let Some(seconds) = self.restart_delay_seconds {
+            service.restart_delay_ms = Some(seconds * 1000);
+        }
 
         ChangeStack {
             stack: self.name.to_owned(),

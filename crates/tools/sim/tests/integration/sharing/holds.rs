@@ -85,6 +85,49 @@ fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_is_gone() {
     }
 }
 
+/// A role at its limit, with six replicas on two agents and many waiting tasks that never end.
+fn role_at_its_limit(seed: u64, restart_delay_seconds: Option<u64>) -> Cluster {
+    let mut cluster = Cluster::with_agents(seed, &["cpus:16;mem:4096;ports:[31000-31007]"; 2]);
+    cluster.set_limit("a", "cpus:14");
+    cluster.start(Work { tasks: 6, cpus: 2, restart_delay_seconds, ..Work::service("web", "a") });
+    cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
+    cluster.run(70);
+    cluster
+}
+
+#[test]
+fn waiting_tasks_do_not_take_the_quota_of_a_service_with_a_long_restart_delay() {
+    for seed in 0..5 {
+        let mut cluster = role_at_its_limit(seed, Some(30));
+        cluster.remove_agent_of("web");
+        cluster.run(60);
+        assert_eq!(cluster.running("web"), 6, "seed {seed}");
+    }
+}
+
+#[test]
+fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_leaves_with_the_leader() {
+    for millis in [0, 5, 10, 20, 40, 80] {
+        let mut cluster = role_at_its_limit(millis, None);
+        cluster.remove_agent_of("web");
+        cluster.run_millis(millis);
+        cluster.fail_over();
+
+        cluster.run(60);
+        assert_eq!(cluster.running("web"), 6, "failover after {millis} ms");
+    }
+}
+
+#[test]
+fn waiting_tasks_do_not_take_the_quota_of_several_replicas_whose_agent_loses_power() {
+    for seed in 0..5 {
+        let mut cluster = role_at_its_limit(seed, None);
+        cluster.lose_agent_of("web");
+        cluster.run(20);
+        assert_eq!(cluster.running("web"), 6, "seed {seed}");
+    }
+}
+
 #[test]
 fn waiting_tasks_do_not_take_the_quota_of_several_services_whose_agent_loses_power() {
     let services = ["a1", "a2", "a3", "a4", "a5", "a6"];
