@@ -11,7 +11,7 @@
 //! | end holds, and decide who gets one | `review.rs` | once per second while a client waits |
 //! | choose the agents of a new hold | `placement.rs` | in a review |
 //! | offer the holds that fit, and book the others | `booking.rs` | at the start of each plan |
-//! | keep quota for replacements that are not declared yet | `lost_quota.rs` | after a removal or failover |
+//! | keep quota for replacements that are not declared yet | `lost_quota.rs` | when slots lose their places |
 //!
 //! A hold is booked only for the duration of a plan, so the permanent accounting always equals that of the
 //! state. The leader copies waits to the state, from which its successor restores them. An outdated copy

@@ -35,7 +35,7 @@ pub(crate) struct AllocatorIndex {
     applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
-    /// True after a rebuild or the removal of an agent, until the allocator knows the lost quota.
+    /// True if slots may have lost their places since the allocator was told the lost quota.
     pub(crate) must_count_lost_quota: bool,
 }
 
@@ -258,6 +258,7 @@ impl AllocatorIndex {
             Change::Converted { holding: Holding { framework, role, agent, resources }, made } => {
                 self.allocator.convert(framework, role, agent, resources, made);
             }
+            Change::PlaceLeft => self.must_count_lost_quota = true,
             Change::AllocationSettings => self.set_allocation_settings(state),
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {

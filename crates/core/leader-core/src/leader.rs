@@ -367,6 +367,7 @@ impl Components {
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
             | Change::Stack(_)
+            | Change::PlaceLeft
             | Change::AllocationSettings => {}
         }
     }

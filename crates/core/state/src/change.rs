@@ -113,6 +113,8 @@ pub enum Change {
     ExecutorAdded(ExecutorKey),
     /// An executor was removed.
     ExecutorRemoved(ExecutorKey),
+    /// A slot of a stack gave up its place, and has no other one yet.
+    PlaceLeft,
     /// Weights, quotas, priorities, the whitelist or the policy changed.
     AllocationSettings,
     /// A record was added to the audit trail.

@@ -1,8 +1,8 @@
-//! Keeps the quota of services that have lost their agent, until their replacements have asked for it.
+//! Keeps the quota of services that have lost their place, until their replacements have asked for it.
 //!
-//! The removal of an agent frees the quota at once, but a stack declares its replacements a moment later, and
-//! one after the other. Waiting tasks of the same role would take the quota meanwhile, and the service would
-//! stay down until they end.
+//! The quota is free at once, but a stack declares its replacements a moment later, and one after the other.
+//! Waiting tasks of the same role would take the quota meanwhile, and the service would stay down until they
+//! end.
 
 use mesarch_types::{Millis, Quantities, Role};
 

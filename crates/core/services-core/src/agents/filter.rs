@@ -20,6 +20,7 @@ use crate::{
     agents::{conditions, resources::could_fit},
     context::{Member, ServiceView, Target},
     data,
+    replacement::is_in_restart_delay,
 };
 
 /// Time before a maintenance window from which instances leave its machines.
@@ -277,7 +278,7 @@ pub(crate) fn lacks_spare_agent<'a>(view: &ServiceView<'a>, target: Target<'a>, 
 }
 
 /// Returns true if the next instance of an empty slot can start in its place, or if only that agent has its
-/// data.
+/// data. During the restart delay, the agent need not be usable yet.
 pub(crate) fn may_keep_place(view: &ServiceView<'_>, target: Target<'_>, place: &Place) -> bool {
     let state = view.context.state;
     let volumes = data::slot_volumes(view, target);
@@ -290,7 +291,7 @@ pub(crate) fn may_keep_place(view: &ServiceView<'_>, target: Target<'_>, place: 
     let Some(agent) = state.agent(&place.agent) else { return is_bound };
     !agent.ledger.is_overcommitted()
         && free_positions(view, target, &agent.id, true) > 0
-        && (is_bound || accepts(view, target.spec, agent))
+        && (is_bound || is_in_restart_delay(view, target.slot) || accepts(view, target.spec, agent))
 }
 
 /// The time for which instances avoid an agent: from shortly before its maintenance window until the end.

@@ -152,6 +152,7 @@ impl Fold {
             | Change::Revived { .. }
             | Change::Audited(_)
             | Change::Stack(_)
+            | Change::PlaceLeft
             | Change::AllocationSettings => {}
         }
     }

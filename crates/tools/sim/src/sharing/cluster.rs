@@ -127,22 +127,38 @@ impl Cluster {
         }
     }
 
-    /// Cuts the power of the agent with the first running task of some work. The agent never returns.
-    pub fn lose_agent_of(&mut self, name: &str) {
+    /// The number of the agent with the first running task of some work.
+    pub fn agent_of(&self, name: &str) -> usize {
         let task = self.world.sharing.tasks_of(name).find(|task| task.is_running());
-        let agent = task.expect("the work has a running task").agent;
+        task.expect("the work has a running task").agent
+    }
+
+    /// Lets all tasks of some work on an agent crash.
+    pub fn crash(&mut self, name: &str, agent: usize) {
+        let tasks = self.world.sharing.tasks_of(name).filter(|task| task.is_running() && task.agent == agent);
+        for run in tasks.map(|task| task.run.clone()).collect::<Vec<_>>() {
+            self.world.exit(agent, &run);
+        }
+    }
+
+    /// Kills the process of an agent, but not its tasks. The agent starts again within 8 s.
+    pub fn restart_agent(&mut self, agent: usize) {
+        self.world.agent_dies(agent);
+    }
+
+    /// Cuts the power of an agent, which never returns.
+    pub fn lose_agent(&mut self, agent: usize) {
         self.world.lose_power(agent);
     }
 
-    /// Like [`Self::lose_agent_of`], and an operator marks the agent gone at once.
-    pub fn remove_agent_of(&mut self, name: &str) {
-        let started = self.world.sharing.tasks_of(name).find(|task| task.is_running());
-        let id = &started.expect("the work has a running task").id;
-        let task = self.world.master.state.task(&name.into(), id).expect("the leader knows the task");
-        let agent = task.agent.clone();
+    /// Like [`Self::lose_agent`], and an operator marks the agent gone at once.
+    pub fn remove_agent(&mut self, agent: usize) {
+        let hostname = format!("host-{agent}");
+        let known = self.world.master.state.agents().find(|known| *known.spec.hostname == hostname);
+        let id = known.expect("the leader knows the agent").id.clone();
 
-        self.lose_agent_of(name);
-        self.world.order(Command::MarkAgentGone(MarkAgentGone { agent }));
+        self.lose_agent(agent);
+        self.world.order(Command::MarkAgentGone(MarkAgentGone { agent: id }));
     }
 
     /// Kills the leader. Another one is elected within 3 s.

@@ -16,7 +16,7 @@ pub(crate) struct StartedTask {
     pub(super) started: Millis,
     pub(super) ended: Option<Millis>,
     pub(super) has_finished: bool,
-    run: Run,
+    pub(super) run: Run,
 }
 
 impl StartedTask {

@@ -318,7 +318,10 @@ impl ApplyContext<'_> {
             record.place = if record.is_complete { None } else { place.clone() };
 
             // `put_stack` releases the vacancy of a slot without a place.
-            let Some(place) = place else { continue };
+            let Some(place) = place else {
+                self.change(Change::PlaceLeft);
+                continue;
+            };
             if let Some(spec) = successor.and_then(|revision| stack.spec(&service, revision)) {
                 require(self.plan_volumes(stack, spec, &place.agent), ELSEWHERE)?;
             }

@@ -49,7 +49,7 @@ fn the_replacement_of_an_instance_does_not_wait_behind_a_hopeless_gang() {
         cluster.run(15);
         cluster.submit(gang("gang", "a", 3));
         cluster.run(20);
-        cluster.lose_agent_of("web");
+        cluster.lose_agent(cluster.agent_of("web"));
         cluster.seconds_until_start("web")
     });
 }
@@ -107,7 +107,7 @@ fn a_gang_starts_although_another_framework_keeps_all_offers() {
 fn a_gang_that_loses_an_agent_starts_again_as_one() {
     let mut cluster = Cluster::new(4);
     cluster.start(Work { attempts: Some(2), seconds: ENDLESS, ..gang("gang", "a", 3) });
-    cluster.lose_agent_of("gang");
+    cluster.lose_agent(cluster.agent_of("gang"));
     cluster.run(100);
     assert_eq!((cluster.started("gang"), cluster.running("gang")), (6, 3));
 }

@@ -80,7 +80,7 @@ fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_is_gone() {
         cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
         cluster.run(20);
 
-        cluster.remove_agent_of("web");
+        cluster.remove_agent(cluster.agent_of("web"));
         assert_at_most(cluster.seconds_until_start("web"), 5.0);
     }
 }
@@ -99,7 +99,7 @@ fn role_at_its_limit(seed: u64, restart_delay_seconds: Option<u64>) -> Cluster {
 fn waiting_tasks_do_not_take_the_quota_of_a_service_with_a_long_restart_delay() {
     for seed in 0..5 {
         let mut cluster = role_at_its_limit(seed, Some(30));
-        cluster.remove_agent_of("web");
+        cluster.remove_agent(cluster.agent_of("web"));
         cluster.run(60);
         assert_eq!(cluster.running("web"), 6, "seed {seed}");
     }
@@ -109,7 +109,7 @@ fn waiting_tasks_do_not_take_the_quota_of_a_service_with_a_long_restart_delay() 
 fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_leaves_with_the_leader() {
     for millis in [0, 5, 10, 20, 40, 80] {
         let mut cluster = role_at_its_limit(millis, None);
-        cluster.remove_agent_of("web");
+        cluster.remove_agent(cluster.agent_of("web"));
         cluster.run_millis(millis);
         cluster.fail_over();
 
@@ -119,10 +119,55 @@ fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_leaves_with_the_
 }
 
 #[test]
+fn waiting_tasks_do_not_take_the_quota_of_a_service_whose_agent_fails_during_its_restart_delay() {
+    let failures = [Cluster::restart_agent, Cluster::lose_agent, Cluster::remove_agent];
+    for (number, fail) in failures.into_iter().enumerate() {
+        for seed in 0..3 {
+            let mut cluster = role_at_its_limit(seed, Some(30));
+            let agent = cluster.agent_of("web");
+            cluster.crash("web", agent);
+            cluster.run(2);
+
+            fail(&mut cluster, agent);
+            cluster.run(40);
+            assert_eq!(cluster.running("web"), 6, "failure {number}, seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_service_keeps_its_room_if_its_agent_restarts_during_its_restart_delay() {
+    for seed in 0..3 {
+        let mut cluster = Cluster::with_agents(seed, &["cpus:4;mem:4096"]);
+        cluster.start(Work { cpus: 2, restart_delay_seconds: Some(20), ..Work::service("web", "a") });
+        cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "b") });
+        cluster.run(20);
+
+        cluster.crash("web", 0);
+        cluster.run(2);
+        cluster.restart_agent(0);
+        assert_at_most(cluster.seconds_until_start("web"), 20.0);
+    }
+}
+
+#[test]
+fn a_restart_delay_ends_when_the_agent_is_gone() {
+    let mut cluster = Cluster::new(2);
+    cluster.start(Work { restart_delay_seconds: Some(100), ..Work::service("web", "a") });
+    cluster.run(20);
+    let agent = cluster.agent_of("web");
+    cluster.crash("web", agent);
+    cluster.run(2);
+
+    cluster.remove_agent(agent);
+    assert_at_most(cluster.seconds_until_start("web"), 5.0);
+}
+
+#[test]
 fn waiting_tasks_do_not_take_the_quota_of_several_replicas_whose_agent_loses_power() {
     for seed in 0..5 {
         let mut cluster = role_at_its_limit(seed, None);
-        cluster.lose_agent_of("web");
+        cluster.lose_agent(cluster.agent_of("web"));
         cluster.run(20);
         assert_eq!(cluster.running("web"), 6, "seed {seed}");
     }
@@ -140,7 +185,7 @@ fn waiting_tasks_do_not_take_the_quota_of_several_services_whose_agent_loses_pow
         cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
         cluster.run(70);
 
-        cluster.lose_agent_of("a1");
+        cluster.lose_agent(cluster.agent_of("a1"));
         cluster.run(20);
         assert_eq!(services.map(|name| cluster.running(name)), [1; 6], "seed {seed}");
     }
@@ -171,7 +216,7 @@ fn the_replacement_of_an_instance_does_not_wait_behind_a_hopeless_hold() {
         cluster.run(15);
         cluster.submit(large("a"));
         cluster.run(20);
-        cluster.lose_agent_of("web");
+        cluster.lose_agent(cluster.agent_of("web"));
         cluster.seconds_until_start("web")
     });
 }

@@ -39,7 +39,7 @@ fn a_service_that_loses_its_agent_preempts_batch_tasks() {
         cluster.start(Work { cpus: 2, ..Work::service("web", "a") });
         cluster.start(borrower());
         cluster.run(60);
-        cluster.lose_agent_of("web");
+        cluster.lose_agent(cluster.agent_of("web"));
         cluster.seconds_until_start("web")
     });
 }

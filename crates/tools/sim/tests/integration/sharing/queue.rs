@@ -80,7 +80,7 @@ fn tasks_with_retries_run_again_when_their_agent_is_unreachable() {
     let mut cluster = Cluster::new(4);
     cluster.set_limit("a", "cpus:12");
     cluster.start(Work { tasks: 3, cpus: 4, seconds: ENDLESS, attempts: Some(3), ..Work::job("array", "a") });
-    cluster.lose_agent_of("array");
+    cluster.lose_agent(cluster.agent_of("array"));
 
     let seconds = cluster.seconds_until_start("array");
     assert!((70.0..=90.0).contains(&seconds), "the task ran again after {seconds} s");
@@ -91,7 +91,7 @@ fn an_unreachable_task_without_retries_does_not_run_again_and_uses_no_quota() {
     let mut cluster = Cluster::new(4);
     cluster.set_limit("a", "cpus:1");
     cluster.start(Work::job("migration", "a"));
-    cluster.lose_agent_of("migration");
+    cluster.lose_agent(cluster.agent_of("migration"));
     cluster.submit(Work::job("next", "a"));
     cluster.run(150);
 
@@ -104,7 +104,7 @@ fn a_lost_instance_does_not_use_the_quota_of_its_replacement() {
         cluster.set_limit("a", "cpus:4");
         cluster.start(Work { cpus: 3, ..Work::service("web", "a") });
         cluster.run(60);
-        cluster.lose_agent_of("web");
+        cluster.lose_agent(cluster.agent_of("web"));
         cluster.seconds_until_start("web")
     });
 }
@@ -116,7 +116,7 @@ fn waiting_jobs_do_not_take_the_quota_of_a_lost_instance() {
         cluster.start(Work { cpus: 3, ..Work::service("web", "a") });
         cluster.submit(Work { tasks: 10, seconds: ENDLESS, ..Work::job("array", "a/batch") });
         cluster.run(60);
-        cluster.lose_agent_of("web");
+        cluster.lose_agent(cluster.agent_of("web"));
         cluster.seconds_until_start("web")
     });
 }
