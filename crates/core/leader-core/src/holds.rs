@@ -1,28 +1,21 @@
 //! Connects the allocator's holds to the state: describes the running work, and stores the waits.
 
-use mesarch_allocator::Workload;
+use mesarch_allocator::{Allocator, Workload};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Command, State,
     command::RecordWaits,
-    model::{
-        Task,
-        stack::{Slot, Stack},
-    },
+    model::{Task, stack::Stack},
 };
-use mesarch_types::{AgentId, LaunchId, Quantities, Resource, Resources, Role};
+use mesarch_types::{AgentId, LaunchId, Quantities, Resource, Resources};
 
-use crate::{allocator_index::AllocatorIndex, step_context::StepContext};
+use crate::step_context::StepContext;
 
 /// Maximum number of waits in one command.
 const WAITS_PER_COMMAND_MAX: usize = 64;
 
 /// Reviews the holds if that is due, and proposes the waits that have changed. No plan may be in flight.
-pub(crate) fn review(context: &mut StepContext<'_>, index: &mut AllocatorIndex) {
-    let allocator = &mut index.allocator;
-    if std::mem::take(&mut index.must_count_lost_quota) {
-        allocator.keep_lost_quota(lost_quota(context.state), context.now);
-    }
+pub(crate) fn review(context: &mut StepContext<'_>, allocator: &mut Allocator) {
     allocator.review_holds(context.now, &StateWorkload { state: context.state });
 
     let changed = allocator.take_changed_waits().into_iter();
@@ -30,31 +23,6 @@ pub(crate) fn review(context: &mut StepContext<'_>, index: &mut AllocatorIndex) 
     for piece in waits.chunks(WAITS_PER_COMMAND_MAX) {
         context.propose_with_retry(Command::RecordWaits(RecordWaits { waits: piece.to_vec() }));
     }
-}
-
-/// The quota that each stack needs for the slots of services that have run, and have no place in the cluster.
-fn lost_quota(state: &State) -> Vec<(Role, Quantities)> {
-    let has_quota = |role: &Role| !role.is_preemptible() && state.quota(&role.top_level().into()).is_some();
-    let is_lost = |slot: &Slot| {
-        let has_place = slot.place.as_ref().is_some_and(|place| state.agent(&place.agent).is_some());
-        slot.revision.is_some() && !slot.is_complete && !has_place
-    };
-
-    let mut lost = Vec::new();
-    for stack in state.stacks().filter(|stack| has_quota(&stack.role)) {
-        let mut sum = Quantities::default();
-        for (name, service) in &stack.services {
-            let Some(spec) = stack.current_spec(name).filter(|spec| spec.job.is_none()) else { continue };
-            for _ in service.slots.values().filter(|slot| is_lost(slot)) {
-                sum = sum.saturating_add(&spec.template.resources);
-            }
-        }
-
-        if !sum.is_empty() {
-            lost.push((stack.role.clone(), sum));
-        }
-    }
-    lost
 }
 
 struct StateWorkload<'a> {

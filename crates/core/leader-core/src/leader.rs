@@ -21,6 +21,7 @@ use crate::{
     holds,
     inverse_offer_planner::InversePlanner,
     links::Links,
+    lost_quota,
     message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner, rescind_expired},
     proposals::{ProposalKind, ProposalTracker},
@@ -276,7 +277,10 @@ impl Components {
         self.removals.run(context, &self.links);
         rescind_expired(context, &mut self.index);
         if self.planner.in_flight().is_none() {
-            holds::review(context, &mut self.index);
+            if std::mem::take(&mut self.index.must_count_lost_quota) {
+                lost_quota::keep(context, &mut self.index.allocator);
+            }
+            holds::review(context, &mut self.index.allocator);
         }
         self.planner.run(context, &mut self.index);
         self.inverse.run(context, &mut self.index);
@@ -304,6 +308,7 @@ impl Components {
             Timer::StreamMissing(framework, epoch) => self.frameworks.stream_due(context, &framework, epoch),
             Timer::ExpectedFrameworks => self.frameworks.expected_due(context),
             Timer::Operations => self.operations_due(context),
+            Timer::LostQuota => self.index.must_count_lost_quota |= lost_quota::needs_renewal(context.state),
         }
     }
 

@@ -37,6 +37,8 @@ pub(crate) enum Timer {
     ExpectedFrameworks,
     /// Repeat the unacknowledged final statuses of operations.
     Operations,
+    /// Check if slots without a place still need their quota kept.
+    LostQuota,
 }
 
 impl Timer {
@@ -55,7 +57,8 @@ impl Timer {
             | Self::Removals
             | Self::RecordTime
             | Self::ExpectedFrameworks
-            | Self::Operations => self.clone(),
+            | Self::Operations
+            | Self::LostQuota => self.clone(),
         }
     }
 }

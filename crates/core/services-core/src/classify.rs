@@ -14,7 +14,7 @@ use crate::{
     context::{Member, ServiceView, Target},
     data,
     orders::Retirement,
-    replacement::{is_in_restart_delay, is_in_stall_delay, must_return, stops_first},
+    replacement::{is_in_restart_delay, is_in_stall_delay, may_write_until, must_return, stops_first},
     spread::Spread,
     unknown,
 };
@@ -200,8 +200,9 @@ fn start<'a>(view: &ServiceView<'a>, target: Target<'a>, defect: Option<StopReas
     // The agent of a global slot may still run the instance of a slot that was removed.
     let mut neighbors = target.slot.agent.iter().flat_map(|agent| view.slots_on(agent));
     let has_neighbor = neighbors.any(|slot| *slot != target.id);
+    let may_still_write = !view.context.is_due(may_write_until(view, target));
 
-    if others.len() > 1 || is_excluded || has_neighbor {
+    if others.len() > 1 || is_excluded || has_neighbor || may_still_write {
         Need::Wait(WaitReason::Predecessor)
     } else if is_in_restart_delay(view, target.slot) {
         Need::Wait(WaitReason::RestartDelay)

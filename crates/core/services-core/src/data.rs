@@ -138,9 +138,8 @@ pub(crate) fn has_moved(view: &ServiceView<'_>, instance: &Instance) -> bool {
     locations.iter().any(|location| matches!(location, Location::Local(agent) if *agent != instance.agent))
 }
 
-/// Returns true if the instance writes shared data, and its service is not made for several writers.
-pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance) -> bool {
-    let spec = view.spec_in(instance.revision);
+/// Returns true if an instance of `spec` writes shared data, and its service is not made for several writers.
+pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, spec: &ServiceSpec) -> bool {
     let is_single = !view.spec.is_global && view.service.replicas <= 1;
     let has_shared_data = view.context.stack.mounted_volumes(spec).any(|(id, usage)| {
         let location = view.context.state.volume(&id).map(|volume| &volume.location);
@@ -292,7 +291,7 @@ pub(crate) fn may_start_elsewhere(view: &ServiceView<'_>, instance: &Instance) -
     let locations = locations(view.context.state, view.context.stack, view.name, instance);
     let has_local_data =
         locations.iter().any(|location| matches!(location, Location::Local(_) | Location::Restored(_)));
-    !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, instance)
+    !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, view.spec_in(instance.revision))
 }
 
 /// Returns true if an instance of another service still writes a volume that this slot takes over from it.

@@ -278,7 +278,9 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 
     let outlook = if view.spec.is_global {
         "its slot stays until the agent is unreachable"
-    } else if view.spec.restart.replace_after.is_none() && data::is_only_shared_writer(view, instance) {
+    } else if view.spec.restart.replace_after.is_none()
+        && data::is_only_shared_writer(view, view.spec_in(instance.revision))
+    {
         "the instance is not replaced, because it may still write shared data"
     } else {
         match agent.silence?.excuse {

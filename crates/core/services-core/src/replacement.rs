@@ -2,6 +2,7 @@
 //! a program that crashes must not restart in a tight loop, and one that stalls machines must not reach all.
 
 use mesarch_fault_injection::{Fault, on};
+use mesarch_proto::fields;
 use mesarch_state::model::stack::{Instance, RestartPolicy, Slot};
 use mesarch_types::Millis;
 
@@ -15,6 +16,9 @@ const BACKOFF_BASE_MIN: Millis = Millis(100);
 
 /// Default time for which an agent is silent before its instances are replaced.
 const REPLACE_AFTER: Millis = Millis::from_secs(10);
+
+/// Time beyond the grace period that a removed agent gets to learn of its removal, and to kill a program.
+const KILL_MARGIN: Millis = Millis::from_secs(5);
 
 /// Number of stalls in a row from which a slot waits. A single one is probably a coincidence.
 const STALLS_UNTIL_DELAY: u32 = 2;
@@ -41,8 +45,8 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
 
     // A job's task gets a successor only on request. A one-off command writes the data of its service.
     let is_of_service = view.spec.job.is_none() || view.service.one_off.is_some();
-    let may_still_write =
-        is_of_service && data::is_only_shared_writer(view, instance) && !on(Fault::IgnorePredecessor);
+    let is_only_writer = data::is_only_shared_writer(view, view.spec_in(instance.revision));
+    let may_still_write = is_of_service && is_only_writer && !on(Fault::IgnorePredecessor);
     let delay = match view.spec.restart.replace_after {
         None if may_still_write => Some(Millis::FOREVER),
         configured => configured,
@@ -91,13 +95,29 @@ pub(crate) fn stall_delay_end(target: Target<'_>) -> Option<Millis> {
     Some(stalls.last_at.saturating_add(STALL_DELAY))
 }
 
-/// Returns true if the slot of a service must wait after a failure.
+/// The cluster time until which the only writer of shared data may still run on an agent that was removed.
 ///
-/// The delay ends if the agent of the failed instance leaves the cluster. The slot has then lost its place,
-/// and waiting tasks would take the room and the quota that it needs.
+/// The masters end the tasks of such an agent at once. But if the agent is alive, it only begins to stop them
+/// then, and gives each its grace period.
+pub(crate) fn may_write_until(view: &ServiceView<'_>, target: Target<'_>) -> Millis {
+    let Some(end) = &target.slot.last_end else { return Millis::ZERO };
+    let spec = target.slot.revision.map_or(target.spec, |revision| view.spec_in(revision));
+    if view.context.state.agent(&end.agent).is_some() || !data::is_only_shared_writer(view, spec) {
+        return Millis::ZERO;
+    }
+
+    end.at.saturating_add(grace_period(&spec.template.task)).saturating_add(KILL_MARGIN)
+}
+
+/// The time between the stop signal and SIGKILL in an encoded `TaskInfo`; zero if it names none.
+pub(crate) fn grace_period(task_info: &[u8]) -> Millis {
+    let period = fields::TaskInfo(task_info).kill_policy().and_then(|policy| policy.grace_period);
+    Millis(period.map_or(0, |period| period.nanoseconds.unsigned_abs() / 1_000_000))
+}
+
+/// Returns true if a slot must wait after a failure.
 pub(crate) fn is_in_restart_delay(view: &ServiceView<'_>, slot: &Slot) -> bool {
-    let has_agent = slot.last_failure().is_some_and(|end| view.context.state.agent(&end.agent).is_some());
-    has_agent && !view.context.is_due(restart_time(&view.spec.restart, slot))
+    !view.context.is_due(restart_time(&view.spec.restart, slot))
 }
 
 /// Returns the cluster time at which the restart delay of a slot ends.

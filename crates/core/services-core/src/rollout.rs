@@ -14,7 +14,6 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_proto::fields;
 use mesarch_state::{
     command::ServiceAction,
     model::stack::{Condition, Instance, Phase, ServiceSpec, Slot, SlotId, WaitReason},
@@ -28,7 +27,7 @@ use crate::{
     diff::duration,
     explain::explain_wait,
     pull,
-    replacement::stops_first,
+    replacement::{grace_period, stops_first},
     template::check_text,
     unknown,
 };
@@ -280,9 +279,7 @@ fn is_rolled_out(view: &ServiceView<'_>) -> bool {
 fn intended_pause(view: &ServiceView<'_>) -> Millis {
     let stopping = view.reachable().filter(|member| member.instance.retirement.is_some());
     let tasks = stopping.filter_map(|member| view.task(member));
-    let grace_ns = tasks
-        .filter_map(|task| Some(fields::TaskInfo(&task.spec.info).kill_policy()?.grace_period?.nanoseconds));
-    let grace = Millis(grace_ns.max().unwrap_or_default().unsigned_abs() / 1_000_000);
+    let grace = tasks.map(|task| grace_period(&task.spec.info)).max().unwrap_or_default();
     view.spec.update.delay.saturating_add(grace)
 }
 

@@ -14,7 +14,7 @@ use crate::{
     agents::filter,
     context::{Context, Member, ServiceView},
     data, job, placement, queue,
-    replacement::{awaited_until, restart_time, stall_delay_end},
+    replacement::{awaited_until, may_write_until, restart_time, stall_delay_end},
     rollout,
     schedule::Schedule,
     survey, transition,
@@ -131,6 +131,11 @@ impl Wakeup {
             let Some((reason, _)) = slot.wait else { continue };
             if reason == WaitReason::RestartDelay {
                 self.wake_at(restart_time(&view.spec.restart, slot));
+            }
+            if reason == WaitReason::Predecessor
+                && let Some(target) = view.target(*id)
+            {
+                self.wake_at(may_write_until(view, target));
             }
             if let Some(end) = view.target(*id).and_then(stall_delay_end) {
                 self.wake_at(end);

@@ -1,7 +1,10 @@
 //! An instance starts only where its data is.
 
 use mesarch_proto::{
-    instructions::FileOptions, mesos::v1::command_info::Uri, report::InstanceReport, stack as pb,
+    instructions::FileOptions,
+    mesos::v1::{DurationInfo, KillPolicy, command_info::Uri},
+    report::InstanceReport,
+    stack as pb,
 };
 use mesarch_services_core::{
     Finding, Inputs, Pull, PullResults, Simulation, compile, decide, end_conflict, explain, framework_spec,
@@ -183,6 +186,29 @@ fn rule_11_the_only_writer_of_shared_data_is_replaced_only_on_request() {
         cluster.lose(&cluster.task("db.1").agent);
         assert_eq!(cluster.run(600), expected);
         assert!(cluster.tasks("db").iter().all(|task| task.agent != cluster.agents[0]));
+    }
+}
+
+#[test]
+fn rule_11_the_only_writer_of_shared_data_gets_its_grace_period_when_its_agent_is_removed() {
+    // The instance of a drained agent is stopping already, and so has not failed.
+    for (replicas, is_drained, expected) in
+        [(1, false, "25 +db.1 v1"), (1, true, "25 +db.1 v1"), (2, false, "1 +db.1 v1")]
+    {
+        let mut cluster = Cluster::new(2);
+        cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
+        let mut db = with_path("RW", "/srv/db", service("db", "v1", replicas));
+        db.shutdown_delay_ms = Some(5000);
+        let grace_period = Some(DurationInfo { nanoseconds: 20_000_000_000 });
+        db.task.as_mut().unwrap().kill_policy = Some(KillPolicy { grace_period });
+        cluster.deploy(&[db]).run(60);
+
+        let agent = cluster.task("db.1").agent;
+        if is_drained {
+            assert!(cluster.drain(&agent).run(1).is_empty());
+        }
+        cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+        assert_eq!(cluster.run(60), [expected], "{replicas} replicas, drained: {is_drained}");
     }
 }
 

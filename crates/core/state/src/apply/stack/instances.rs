@@ -376,8 +376,12 @@ impl Stack {
         // An unreachable instance of a service has usually been replaced long ago.
         let is_unplanned_end = retirement.is_none() && instance.is_reachable;
         let counts = is_job || has_failed_check || is_unplanned_end;
+        // Its successor may have to wait for the rest of its grace period, so the slot needs the time.
+        let may_still_run = instance.is_reachable && interruptions::is_removed_with_agent(task);
         let (slot, spec) = match (service.slot_mut(instance.slot), spec) {
-            (Some(slot), Some(spec)) if counts => (slot, spec),
+            (Some(slot), Some(spec)) if counts || (may_still_run && spec.template.writes_data) => {
+                (slot, spec)
+            }
             _ => return Some((EventKind::Ended, "stopped".to_owned())),
         };
 
@@ -408,7 +412,7 @@ impl Stack {
         }
 
         // Only the task that has stopped a gang can use an attempt.
-        let event = if is_preemption || retirement == Some(StopReason::GangStopped) {
+        let event = if !counts || is_preemption || retirement == Some(StopReason::GangStopped) {
             Some((EventKind::Ended, format!("stopped: {message}")))
         } else {
             service.count_result(&spec, &instance, task, &message)

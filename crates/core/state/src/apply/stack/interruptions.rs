@@ -38,6 +38,12 @@ pub(super) fn is_interruption(instance: &Instance, task: &Task) -> bool {
     })
 }
 
+/// Returns true if the masters have ended a task because they removed its agent. The program may still run.
+pub(super) fn is_removed_with_agent(task: &Task) -> bool {
+    let reason = task.forwarded().and_then(|last| last.reason);
+    matches!(reason, Some(Reason::AgentRemoved | Reason::AgentRemovedByOperator))
+}
+
 /// Returns true if an instance has ended only to make room for regular work. Its slot then counts nothing.
 ///
 /// The agent reports TASK_KILLED if a kill came first. A later retirement changes nothing: a victim may fail

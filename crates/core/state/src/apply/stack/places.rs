@@ -10,7 +10,7 @@ use mesarch_types::{AgentId, Resources, TaskId};
 use crate::{
     apply::accept::OfferedResources,
     apply_context::ApplyContext,
-    change::{Change, Released},
+    change::Released,
     machine::State,
     model::{
         ledger::LedgerKind,
@@ -105,10 +105,6 @@ impl ApplyContext<'_> {
     pub(crate) fn release_vacancies_on(&mut self, agent: &AgentId) {
         for key in self.state.agent(agent).map(|agent| agent.vacancies.clone()).unwrap_or_default() {
             self.release_vacancy(&key);
-
-            // No task ends in a vacant place, so nothing else would wake the stack.
-            let (stack, ..) = key;
-            self.change(Change::Stack(stack));
         }
     }
 

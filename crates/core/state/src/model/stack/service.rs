@@ -179,7 +179,7 @@ pub struct Slot {
     /// attempts.
     #[n(5)]
     pub attempts: u32,
-    /// The last instance that has failed or succeeded.
+    /// The last instance that has failed or succeeded, or a writer of data whose agent was removed.
     #[n(6)]
     pub last_end: Option<InstanceEnd>,
     /// The reason why the slot cannot proceed, and the cluster time since which it applies.

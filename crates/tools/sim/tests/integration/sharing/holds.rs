@@ -151,16 +151,17 @@ fn a_service_keeps_its_room_if_its_agent_restarts_during_its_restart_delay() {
 }
 
 #[test]
-fn a_restart_delay_ends_when_the_agent_is_gone() {
-    let mut cluster = Cluster::new(2);
-    cluster.start(Work { restart_delay_seconds: Some(100), ..Work::service("web", "a") });
+fn waiting_tasks_get_the_quota_of_a_service_that_finds_no_agent() {
+    let mut cluster = Cluster::with_agents(0, &["cpus:8;mem:4096", "cpus:4;mem:4096"]);
+    cluster.set_limit("a", "cpus:6");
+    cluster.start(Work { cpus: 6, restart_delay_seconds: Some(20), ..Work::service("web", "a") });
+    cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
     cluster.run(20);
-    let agent = cluster.agent_of("web");
-    cluster.crash("web", agent);
-    cluster.run(2);
 
-    cluster.remove_agent(agent);
-    assert_at_most(cluster.seconds_until_start("web"), 5.0);
+    cluster.remove_agent(0);
+    cluster.run(20);
+    assert_eq!(cluster.running("stream"), 0);
+    assert_at_most(cluster.seconds_until_start("stream"), 12.0);
 }
 
 #[test]
