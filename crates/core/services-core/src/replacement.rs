@@ -7,7 +7,7 @@ use mesarch_state::model::stack::{Instance, RestartPolicy, Slot};
 use mesarch_types::Millis;
 
 use crate::{
-    context::{ServiceView, Target},
+    context::{Context, ServiceView, Target},
     data::{self, Binding},
 };
 
@@ -100,13 +100,32 @@ pub(crate) fn stall_delay_end(target: Target<'_>) -> Option<Millis> {
 /// The masters end the tasks of such an agent at once. But if the agent is alive, it only begins to stop them
 /// then, and gives each its grace period.
 pub(crate) fn may_write_until(view: &ServiceView<'_>, target: Target<'_>) -> Millis {
-    let Some(end) = &target.slot.last_end else { return Millis::ZERO };
     let spec = target.slot.revision.map_or(target.spec, |revision| view.spec_in(revision));
-    if view.context.state.agent(&end.agent).is_some() || !data::is_only_shared_writer(view, spec) {
+    if !data::is_only_shared_writer(view, spec) {
         return Millis::ZERO;
     }
 
-    end.at.saturating_add(grace_period(&spec.template.task)).saturating_add(KILL_MARGIN)
+    let ended_at = match &target.slot.last_end {
+        Some(end) if view.context.state.agent(&end.agent).is_none() => Some(end.at),
+        // A new slot does not know the writer of a slot or a stack that was removed just before.
+        None if target.slot.revision.is_none() => last_removal(view.context),
+        _ => None,
+    };
+    let wait = grace_period(&spec.template.task).saturating_add(KILL_MARGIN);
+    ended_at.map_or(Millis::ZERO, |at| at.saturating_add(wait))
+}
+
+/// The cluster time at which an agent was last removed from the cluster.
+fn last_removal(context: &Context<'_>) -> Option<Millis> {
+    let state = context.state;
+    let away_since = state.unreachable_agents().map(|away| away.since).max();
+
+    // A gone agent has only a time of day. One in the future comes from a wrong clock.
+    let gone = state.newest_gone_agents().next().and_then(|id| state.gone_agent(id));
+    let age_ms = gone.and_then(|gone| context.inputs.wall.0.checked_sub(gone.wall.0));
+    let gone_since = age_ms.map(|age_ms| context.inputs.now.saturating_sub(Millis(age_ms)));
+
+    away_since.max(gone_since)
 }
 
 /// The time between the stop signal and SIGKILL in an encoded `TaskInfo`; zero if it names none.

@@ -13,7 +13,8 @@ use mesarch_services_core::{
 use mesarch_state::{
     Command,
     command::{
-        AgentForgot, ChangeStack, DeactivateAgent, ForgetVolume, Inventory, MarkAgentGone, StackChange,
+        AgentForgot, ChangeStack, DeactivateAgent, DetachAgent, ForgetVolume, Inventory, MarkAgentGone,
+        StackChange,
     },
     model::stack::{Location, WaitReason},
 };
@@ -209,6 +210,25 @@ fn rule_11_the_only_writer_of_shared_data_gets_its_grace_period_when_its_agent_i
         }
         cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
         assert_eq!(cluster.run(60), [expected], "{replicas} replicas, drained: {is_drained}");
+    }
+}
+
+#[test]
+fn rule_11_scaling_to_zero_and_back_does_not_end_the_wait_for_a_writer_on_a_removed_agent() {
+    for is_gone in [true, false] {
+        let mut cluster = Cluster::new(2);
+        cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
+        cluster.deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
+
+        let agent = cluster.task("db.1").agent;
+        cluster.apply(if is_gone {
+            Command::MarkAgentGone(MarkAgentGone { agent })
+        } else {
+            let link = cluster.state().agent(&agent).unwrap().link;
+            Command::DetachAgent(DetachAgent { agent, link, has_left: true })
+        });
+        assert!(cluster.change(StackChange::Scale("db".into(), 0)).run(1).is_empty());
+        assert_eq!(cluster.change(StackChange::Scale("db".into(), 1)).run(60), ["4 +db.1 v1"]);
     }
 }
 
