@@ -197,23 +197,25 @@ impl Driver {
     /// Waits for an update with this state. Acknowledges all updates that need it.
     pub(super) async fn status(&mut self, state: TaskState) -> Result<TaskStatus> {
         loop {
-            let StatusUpdateMessage { update, pid } = self.receive().await?;
-            ensure!(pid.is_some() == update.uuid.is_some(), "{pid:?} for {update:?}");
-            if let Some(uuid) = update.uuid {
-                let agent_id = update.agent_id.unwrap_or_default();
-                let task_id = update.status.task_id.clone();
-                self.send(StatusUpdateAcknowledgementMessage {
-                    agent_id,
-                    framework_id: self.id(),
-                    task_id,
-                    uuid,
-                })
-                .await?;
-            }
-            if update.status.state() == state {
-                return Ok(update.status);
+            let status = self.next_status().await?;
+            if status.state() == state {
+                return Ok(status);
             }
         }
+    }
+
+    /// Waits for the next update, and acknowledges it if it needs that.
+    pub(super) async fn next_status(&mut self) -> Result<TaskStatus> {
+        let StatusUpdateMessage { update, pid } = self.receive().await?;
+        ensure!(pid.is_some() == update.uuid.is_some(), "{pid:?} for {update:?}");
+
+        if let Some(uuid) = update.uuid {
+            let agent_id = update.agent_id.unwrap_or_default();
+            let task_id = update.status.task_id.clone();
+            let framework_id = self.id();
+            self.send(StatusUpdateAcknowledgementMessage { agent_id, framework_id, task_id, uuid }).await?;
+        }
+        Ok(update.status)
     }
 
     /// Returns Marathon's heartbeat, which reconciles a task that does not exist.

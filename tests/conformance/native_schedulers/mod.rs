@@ -116,13 +116,21 @@ async fn single_calls() -> Result<()> {
     let calls =
         [kill("none").repeat(KILLS), request(&driver.pid, &launch(&offer, "sleep")?.into()), kill("sleep")];
     driver.connection.write(&calls.concat()).await?;
-    for _ in 0..KILLS {
-        driver.status(TaskState::TaskUnknown).await?;
+
+    // Only the updates of one task have an order.
+    let mut answered = 0;
+    let mut states = Vec::new();
+    while answered < KILLS || !states.contains(&TaskState::TaskKilled) {
+        let status = driver.next_status().await;
+        let status = status.with_context(|| format!("{answered} answers, and the task was {states:?}"))?;
+        if status.task_id.value == "sleep" {
+            ensure!(status.state() != TaskState::TaskUnknown, "the kill has overtaken the launch");
+            states.push(status.state());
+        } else {
+            ensure!(status.state() == TaskState::TaskUnknown, "{status:?}");
+            answered += 1;
+        }
     }
-    ensure!(
-        driver.status(TaskState::TaskKilled).await?.task_id.value == "sleep",
-        "the kill follows the launch"
-    );
     Ok(())
 }
 
