@@ -430,8 +430,10 @@ async fn the_response_and_the_log_contain_the_request_id() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
-    // The subscriber applies to this thread, which is the only one of this runtime.
-    let _default = tracing::subscriber::set_default(subscriber);
+    // With a subscriber for only this thread, another test could record that nobody wants the line.
+    tracing::subscriber::set_global_default(subscriber).unwrap();
+    tracing::callsite::rebuild_interest_cache();
+
     let server = Server::start(LIMITS).await;
     let received =
         server.answers(head("GET /a", "X-Request-Id: abc-1\r\nConnection: close\r\n").as_bytes()).await;
