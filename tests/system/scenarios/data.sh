@@ -224,7 +224,7 @@ case_a_change_that_puts_rows_at_risk_needs_consent() {
   : The file of a team does not get the files of the machine from an administrator.
   mesarch team add blog
   echo '{ name: blog, services: { db: { image: "postgres:17", volumes: ["/:/host:ro"] } } }' >blog.yml
-  fails_with 'add --allow privilege:volumes=/:ro' mesarch stack deploy blog.yml --team=blog --yes
+  fails_with 'add --allow privileged:db' mesarch stack deploy blog.yml --team=blog --yes
   lacks blog mesarch stack list
 }
 

@@ -193,12 +193,30 @@ case_a_member_does_not_become_root_on_the_agent() {
 
   : A member cannot enter a privileged container that an administrator has deployed for the team.
   box host "volumes: [\"$work/root:/host:ro\"]"
-  mesarch stack deploy --team blog host.yml --allow "privilege:volumes=$work/root:ro"
+  mesarch stack deploy --team blog host.yml --allow privileged:box
   prints '^ *0  *0 ' mesarch exec --no-stdin host_box.1 cat /proc/self/uid_map
   prints 'the container is privileged' bob exec --no-stdin host_box.1 id
 
   : Tasks of frameworks outside of teams keep the users of the machine.
   prints '^ *0  *0 ' mesarch run --image=box cat /proc/self/uid_map
+}
+
+case_a_consent_covers_only_the_service_that_the_administrator_has_seen() {
+  set_up daemon.json
+  import_box
+  box cache 'volumes: ["scratch:/scratch"]' 'volumes: { scratch: { driver_opts: { type: tmpfs, device: tmpfs } } }'
+  deploy=(mesarch stack deploy --team=blog cache.yml --yes)
+  eventually prints 'add --allow privileged:box' "${deploy[@]}"
+  prints 'type=tmpfs' "${deploy[@]}" --allow privileged:box
+
+  : The same file and another scale need nothing.
+  "${deploy[@]}"
+  mesarch service scale cache/box 0
+
+  : Other options need a new consent, and the plan shows them.
+  sed --in-place 's|type: tmpfs|type: overlay, o: "lowerdir=/etc:/usr"|' cache.yml
+  fails_with 'add --allow privileged:box' "${deploy[@]}"
+  prints 'o=lowerdir=/etc:/usr' "${deploy[@]}"
 }
 
 # large_stack NAME SCRIPT: writes a stack that needs more than half of the agent's memory.

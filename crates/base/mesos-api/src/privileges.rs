@@ -48,8 +48,34 @@ pub const TIME_ZONE_FILES: [&str; 2] = ["/etc/localtime", "/etc/timezone"];
 /// Maximum length of a field or a value in a description, in characters.
 const SHOWN_CHARS_MAX: usize = 64;
 
-/// A field, with the part of its value that needs the permission. That part may be empty.
-type Privilege<'a> = (&'a str, &'a str);
+/// The options of volume drivers and log drivers whose values a description hides.
+const SECRET_OPTIONS: [&str; 4] = ["pass", "password", "secret", "splunk-token"];
+
+/// A part of a task that needs the permission.
+#[derive(Clone, Copy)]
+enum Privilege<'a> {
+    /// A field with its value, which may be empty.
+    Field(&'a str, &'a str),
+    Volume(&'a Volume),
+}
+
+impl<'a> Privilege<'a> {
+    /// The field, and the value by which its author recognizes it.
+    fn summary(self) -> (&'a str, &'a str) {
+        match self {
+            Self::Field(field, value) => (field, value),
+            Self::Volume(volume) => ("volumes", source_of(volume)),
+        }
+    }
+
+    fn describe_in_full(self) -> String {
+        match self {
+            Self::Field(field, "") => field.to_owned(),
+            Self::Field(field, value) => format!("{field} ({})", without_secrets(value)),
+            Self::Volume(volume) => format!("volumes ({})", describe_volume(volume)),
+        }
+    }
+}
 
 /// Describes each privileged field of a task once, such as `cap_add (MKNOD, SYS_TIME)`. The fields have their
 /// names in Compose, if they have any. `team` is the team in the mark that the task has or will get.
@@ -57,10 +83,12 @@ pub fn privileges(task: &TaskInfo, team: Option<&str>) -> Vec<String> {
     // Only a task with a command carries the mark.
     let team = team.filter(|_| task.command.is_some());
     let mut fields = BTreeMap::<&str, BTreeSet<&str>>::new();
-    for (field, value) in containers(task).flat_map(|container| of_container(container, task, team)) {
+    for privilege in containers(task).flat_map(|container| of_container(container, task, team)) {
+        let (field, value) = privilege.summary();
         fields.entry(field).or_default().insert(value);
     }
-    let shown = |text: &str| shortened(text.escape_debug(), SHOWN_CHARS_MAX);
+
+    let shown = |text: &str| shortened(without_secrets(text).escape_debug(), SHOWN_CHARS_MAX);
     let describe = |(field, values): (&str, BTreeSet<&str>)| {
         let values = first_few(values.into_iter().filter(|value| !value.is_empty()).map(shown));
         if values.is_empty() { shown(field) } else { format!("{} ({values})", shown(field)) }
@@ -77,17 +105,36 @@ pub fn privileged_values(task: &TaskInfo) -> BTreeSet<String> {
         found.extend(of_container(container, task, team));
         // Outside of teams, Docker itself is the privilege. No team has the empty name.
         found.extend(of_container(container, task, team.or(Some(""))));
-        // The name of such a volume does not tell which path it mounts.
-        let named =
-            container.volumes.iter().filter_map(|volume| volume.source.as_ref()?.docker_volume.as_ref());
-        let options = named.flat_map(|named| &named.driver_options).flat_map(|options| &options.parameter);
-        let devices = options.filter(|option| option.key == "device");
-        found.extend(devices.map(|device| ("driver_opts.device", device.value.as_str())));
     }
-    let describe = |(field, value): Privilege<'_>| {
-        if value.is_empty() { field.to_owned() } else { format!("{field} ({value})") }
-    };
-    found.into_iter().map(describe).collect()
+    found.into_iter().map(Privilege::describe_in_full).collect()
+}
+
+/// Describes a mount as `SOURCE:TARGET:MODE`. The name of a volume does not tell what it mounts, so its
+/// driver and all its options follow.
+fn describe_volume(volume: &Volume) -> String {
+    let mode = if volume.mode() == Mode::Ro { "ro" } else { "rw" };
+    let mut parts = vec![format!("{}:{}:{mode}", source_of(volume), volume.container_path)];
+
+    if let Some(named) = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref()) {
+        parts.extend(named.driver.iter().map(|driver| format!("driver {driver}")));
+        for option in named.driver_options.iter().flat_map(|options| &options.parameter) {
+            // The option `o` is a list of options itself.
+            parts.push(without_secrets(&format!("{}={}", option.key, without_secrets(&option.value))));
+        }
+    }
+    parts.join("; ")
+}
+
+/// Hides the passwords in a list such as `user=ann,password=x`.
+fn without_secrets(options: &str) -> String {
+    let mut shown = Vec::new();
+    for option in options.split(',') {
+        shown.push(match option.split_once('=') {
+            Some((name, _)) if SECRET_OPTIONS.contains(&name) => format!("{name}=(hidden)"),
+            _ => option.to_owned(),
+        });
+    }
+    shown.join(",")
 }
 
 /// Returns true if a launched task has a privileged field.
@@ -140,12 +187,12 @@ fn of_container<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: Option<
         (true, Some(docker), Some(team)) => {
             let mut found = shared_files(container, task, team);
             found.extend(of_docker(docker));
-            found.extend(container.rlimit_info.as_ref().map(|_| ("rlimit_info", "")));
+            found.extend(container.rlimit_info.as_ref().map(|_| Privilege::Field("rlimit_info", "")));
             found
         }
         // The engine runs it as the user of its image, usually root, who can leave setuid programs in the
         // sandbox.
-        _ => vec![("Docker outside of a team", "")],
+        _ => vec![Privilege::Field("Docker outside of a team", "")],
     }
 }
 
@@ -154,11 +201,11 @@ fn without_docker(container: &ContainerInfo) -> Vec<Privilege<'_>> {
     // alone are mounted before these paths exist.
     let has_image = container.mesos.as_ref().is_some_and(|mesos| mesos.image.is_some());
     let is_unsafe = |volume: &&Volume| if has_image { !is_file(volume) } else { is_outside_sandbox(volume) };
-    let mut found: Vec<_> = container.volumes.iter().filter(is_unsafe).map(of_volume).collect();
+    let mut found: Vec<_> = container.volumes.iter().filter(is_unsafe).map(Privilege::Volume).collect();
     // The agent sets these limits as root. They let a task starve the agent.
     let mut limits = container.rlimit_info.iter().flat_map(|info| &info.rlimits);
     if limits.any(|limit| matches!(limit.r#type(), RlmtMemlock | RlmtNice | RlmtRtprio)) {
-        found.push(("rlimit_info", ""));
+        found.push(Privilege::Field("rlimit_info", ""));
     }
     found
 }
@@ -178,9 +225,13 @@ fn is_harmless_file(volume: &Volume) -> bool {
     is_file(volume) || is_time_zone
 }
 
-fn of_volume(volume: &Volume) -> Privilege<'_> {
-    let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
-    ("volumes", named.map_or(volume.host_path(), |named| named.name.as_str()))
+/// The name of a volume, or its path on the agent.
+fn source_of(volume: &Volume) -> &str {
+    let source = volume.source.as_ref();
+    if let Some(named) = source.and_then(|source| source.docker_volume.as_ref()) {
+        return &named.name;
+    }
+    source.and_then(|source| source.host_path.as_ref()).map_or(volume.host_path(), |host| &host.path)
 }
 
 /// Finds the directories that a Docker container would share with the machine, with other teams, or with
@@ -193,13 +244,13 @@ fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -
     };
     // Docker follows links in host paths, even inside the sandbox, where another task can replace them.
     let shared = container.volumes.iter().filter(|volume| !is_harmless_file(volume) && !is_own(volume));
-    let mut found: Vec<_> = shared.map(of_volume).collect();
+    let mut found: Vec<_> = shared.map(Privilege::Volume).collect();
     if task.command.iter().any(|command| !command.uris.is_empty()) {
-        found.push(("x-mesarch.fetch", "URIs"));
+        found.push(Privilege::Field("x-mesarch.fetch", "URIs"));
     }
     let mut disks = task.resources.iter().filter_map(|resource| resource.disk.as_ref());
     if disks.any(|disk| disk.persistence.is_some() || disk.volume.is_some()) {
-        found.push(("persistent volumes", ""));
+        found.push(Privilege::Field("persistent volumes", ""));
     }
     found
 }
@@ -207,13 +258,13 @@ fn shared_files<'a>(container: &'a ContainerInfo, task: &TaskInfo, team: &str) -
 fn of_docker(docker: &DockerInfo) -> Vec<Privilege<'_>> {
     let mut found: Vec<_> = docker.parameters.iter().filter_map(of_parameter).collect();
     if docker.privileged() {
-        found.push(("privileged", ""));
+        found.push(Privilege::Field("privileged", ""));
     }
     if docker.volume_driver.is_some() {
-        found.push(("volume_driver", ""));
+        found.push(Privilege::Field("volume_driver", ""));
     }
     if !matches!(docker.network(), Network::Bridge | Network::None) {
-        found.push(("network_mode", docker.network().as_str_name()));
+        found.push(Privilege::Field("network_mode", docker.network().as_str_name()));
     }
     found
 }
@@ -224,29 +275,27 @@ fn of_parameter(parameter: &Parameter) -> Option<Privilege<'_>> {
     }
     let is_in = |list: &str, word: &str| list.split(' ').any(|known| known == word);
     let value = parameter.value.as_str();
-    let (field, shown, is_harmless) = match parameter.key.as_str() {
-        "cap-add" => ("cap_add", value, TEAM_CAPABILITIES.contains(&capability_name(value).as_str())),
-        "cgroupns" => ("cgroup", value, value == "private"),
-        "device" => ("devices", value, false),
-        "ipc" => ("ipc", value, is_in("none private", value)),
-        "log-driver" => ("logging.driver", value, is_in(HARMLESS_LOG_DRIVERS, value)),
-        "log-opt" => ("logging.options", name(value), is_in(HARMLESS_LOG_OPTIONS, name(value))),
-        "pids-limit" => {
-            ("pids_limit", value, value.parse().is_ok_and(|limit: u32| (1..=PIDS_MAX).contains(&limit)))
-        }
+    let (field, is_harmless) = match parameter.key.as_str() {
+        "cap-add" => ("cap_add", TEAM_CAPABILITIES.contains(&capability_name(value).as_str())),
+        "cgroupns" => ("cgroup", value == "private"),
+        "device" => ("devices", false),
+        "ipc" => ("ipc", is_in("none private", value)),
+        "log-driver" => ("logging.driver", is_in(HARMLESS_LOG_DRIVERS, value)),
+        "log-opt" => ("logging.options", is_in(HARMLESS_LOG_OPTIONS, name(value))),
+        "pids-limit" => ("pids_limit", value.parse().is_ok_and(|limit: u32| (1..=PIDS_MAX).contains(&limit))),
         "security-opt" => {
             let spellings = "no-new-privileges no-new-privileges:true no-new-privileges=true";
-            ("security_opt", value, is_in(spellings, value))
+            ("security_opt", is_in(spellings, value))
         }
-        "sysctl" => ("sysctls", name(value), is_in(HARMLESS_SYSCTLS, name(value))),
+        "sysctl" => ("sysctls", is_in(HARMLESS_SYSCTLS, name(value))),
         "tmpfs" => {
             let mut options = value.split_once(':').into_iter().flat_map(|(_, options)| options.split(','));
-            ("tmpfs", value, options.all(|option| is_in(HARMLESS_TMPFS_OPTIONS, name(option))))
+            ("tmpfs", options.all(|option| is_in(HARMLESS_TMPFS_OPTIONS, name(option))))
         }
-        "ulimit" => ("ulimits", name(value), is_in(HARMLESS_ULIMITS, name(value))),
-        key => (key, "", is_in(HARMLESS_PARAMETERS, key)),
+        "ulimit" => ("ulimits", is_in(HARMLESS_ULIMITS, name(value))),
+        key => (key, is_in(HARMLESS_PARAMETERS, key)),
     };
-    (!is_harmless).then_some((field, shown))
+    if is_harmless { None } else { Some(Privilege::Field(field, value)) }
 }
 
 #[cfg(test)]

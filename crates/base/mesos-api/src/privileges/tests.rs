@@ -69,13 +69,13 @@ fn a_parameter_is_harmless_only_with_a_value_that_stays_in_the_container() {
         ("pids-limit", "10000", "10001", "pids_limit (10001)"),
         ("pids-limit", "1", "0", "pids_limit (0)"),
         ("log-driver", "local", "syslog", "logging.driver (syslog)"),
-        ("log-opt", "max-size=1m", "splunk-token=secret", "logging.options (splunk-token)"),
+        ("log-opt", "max-size=1m", "splunk-token=secret", "logging.options (splunk-token=(hidden))"),
         ("security-opt", "no-new-privileges:true", "seccomp=unconfined", "security_opt (seccomp=unconfined)"),
-        ("sysctl", "net.core.somaxconn=1024", "net.ipv4.ip_forward=1", "sysctls (net.ipv4.ip_forward)"),
+        ("sysctl", "net.core.somaxconn=1024", "net.ipv4.ip_forward=1", "sysctls (net.ipv4.ip_forward=1)"),
         ("tmpfs", "/a:size=1m,exec", "/a:size=1m,bind", "tmpfs (/a:size=1m,bind)"),
         ("tmpfs", "/a", "/a:dev", "tmpfs (/a:dev)"),
-        ("ulimit", "nofile=1:2", "rtprio=99", "ulimits (rtprio)"),
-        ("ulimit", "nproc=-1", "memlock=-1", "ulimits (memlock)"),
+        ("ulimit", "nofile=1:2", "rtprio=99", "ulimits (rtprio=99)"),
+        ("ulimit", "nproc=-1", "memlock=-1", "ulimits (memlock=-1)"),
     ] {
         assert_eq!(described(&with_parameter(key, harmless)), "", "{key}");
         assert_eq!(described(&with_parameter(key, privileged)), expected);
@@ -96,7 +96,7 @@ fn a_parameter_is_harmless_only_with_a_value_that_stays_in_the_container() {
         "device-cgroup-rule",
         "",
     ] {
-        assert_eq!(privileges(&with_parameter(key, "x"), Some("shop")), [key]);
+        assert_eq!(privileges(&with_parameter(key, "x"), Some("shop")), [format!("{key} (x)")]);
     }
 }
 
@@ -210,12 +210,20 @@ fn a_review_gets_every_privileged_value_in_full() {
     let long = format!("/srv/{}/../..", "a".repeat(40));
     let volume = |path: &str| json!({"mode": "RO", "container_path": "/a", "host_path": path});
     let mut task = task("container.volumes", json!([volume("/etc/localtime"), volume(&long)]));
-    let mut expected = vec!["volumes (/etc/localtime)".to_owned(), format!("volumes ({long})")];
+    let mut expected = vec!["volumes (/etc/localtime:/a:ro)".to_owned(), format!("volumes ({long}:/a:ro)")];
     assert_eq!(Vec::from_iter(privileged_values(&task)), expected);
     task.command = Some(Default::default());
     expected.insert(0, "Docker outside of a team".to_owned());
     assert_eq!(Vec::from_iter(privileged_values(&task)), expected);
-    let options = json!({"parameter": [{"key": "device", "value": "/"}]});
-    let bound = with_volume(named(json!({"name": "shop.data", "driver_options": options})));
-    assert_eq!(Vec::from_iter(privileged_values(&bound)), ["driver_opts.device (/)", "volumes (shop.data)"]);
+}
+
+#[test]
+fn a_review_gets_the_driver_and_all_options_of_a_volume_except_passwords() {
+    let options = [("device", "//files/shop"), ("o", "password=one,user=ann,pass=two"), ("secret", "three")];
+    let options = options.map(|(key, value)| json!({"key": key, "value": value}));
+    let volume = json!({"name": "data", "driver": "smb", "driver_options": {"parameter": options}});
+
+    let expected = "volumes (data:/a:rw; driver smb; device=//files/shop; \
+                    o=password=(hidden),user=ann,pass=(hidden); secret=(hidden))";
+    assert_eq!(Vec::from_iter(privileged_values(&with_volume(named(volume)))), [expected]);
 }

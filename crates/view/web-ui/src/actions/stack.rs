@@ -213,7 +213,8 @@ pub(super) fn plan_section(plan: &Result<StackPlan, Problem>, view: &View) -> Ma
             @if !plan.known_warnings.is_empty() {
                 li { details { summary { "Earlier warnings" } (lines(&plan.known_warnings, plan.known_warnings.len(), view)) } }
             }
-            @if !plan.inputs.is_empty() { li { b { "The stack takes" } (lines(&plan.inputs, plan.inputs.len(), view)) } }
+            // A consent covers all of these, so none is left out.
+            @if !plan.inputs.is_empty() { li { b { "The stack takes" } @for input in &plan.inputs { p.soft { (input) } } } }
             @if !plan.steps.is_empty() { li { details { summary { "Steps" } (lines(&plan.steps, steps, view)) } } }
         }
     }

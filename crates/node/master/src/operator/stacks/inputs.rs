@@ -2,28 +2,28 @@
 //!
 //! A deployment is checked with the permissions of the caller, but gives the stack's team access to the
 //! inputs. The caller may not have written the file. A secret, link or volume that crosses the border of a
-//! team therefore needs the caller's explicit consent (`--allow`), and so does a privilege that the team
-//! lacks. The stack keeps a consent for as long as it keeps the input. That for a privilege holds only for
-//! the services that have it.
+//! team therefore needs the caller's explicit consent (`--allow`). The stack keeps that consent for as long
+//! as it keeps the input.
+//!
+//! A service with a privilege that its team lacks needs a consent for each change. What a privilege allows
+//! depends on the whole service, such as its image and the options of its volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_mesos_api::{
-    privileges::{privileged_values, uses_agent_network},
+    privileges::{is_privileged, privileged_values, uses_agent_network},
     secrets::commands,
     team,
 };
-use mesarch_proto::mesos::v1::{TaskInfo, volume::Mode};
 use mesarch_services_core::template_task;
 use mesarch_state::{
     State,
-    model::stack::{Consent, Revision, Stack},
+    model::stack::{Consent, Revision, ServiceSpec, Stack},
 };
 use mesarch_types::{
     Role,
     data::VolumeId,
     team::{Team, team_of_secret},
-    text::first_few,
 };
 
 use crate::security::{authorization::has_compose_label, stacks::publications};
@@ -69,8 +69,7 @@ fn inputs<'a>(state: &'a State, stack: &str, revision: &'a Revision) -> BTreeSet
     inputs
 }
 
-/// Returns the consents for the inputs and privileges that a revision adds to the stack with this name, role
-/// and Unix user.
+/// Returns the consents that a revision needs in the stack with this name, role and Unix user.
 pub(super) fn consents(
     state: &State,
     stack: &str,
@@ -91,22 +90,26 @@ pub(super) fn consents(
     }
 
     let Some(team) = security.teams.get(role.top_level()) else { return consents };
-    let mut granted = BTreeMap::<String, BTreeSet<&String>>::new();
-    for (name, services) in present.iter().flat_map(|old| lacking_privileges(team, user, old)) {
-        granted.entry(name).or_default().extend(services);
-    }
-    for (name, mut services) in lacking_privileges(team, user, revision) {
-        let writable = name.strip_suffix(":ro").unwrap_or(&name);
-        for holders in granted.get(&name).into_iter().chain(granted.get(writable)) {
-            services.retain(|service| !holders.contains(service));
-        }
-        if !services.is_empty() {
-            let reason =
-                format!("{} would get a privilege that the team {} lacks", first_few(services), team.name);
-            consents.push(Consent { name: format!("privilege:{name}"), reason });
+    for (service, spec) in &revision.services {
+        let mut present_specs = present.iter().filter_map(|old| old.services.get(service));
+        let is_unchanged = present_specs.any(|old| is_equal_except_scale(old, spec));
+        if !is_unchanged && !lacking_privileges(team, user, spec).is_empty() {
+            let reason = format!(
+                "{service} is new or has changed, and has privileges that the team {} lacks, which the plan lists",
+                team.name
+            );
+            consents.push(Consent { name: format!("privileged:{service}"), reason });
         }
     }
     consents
+}
+
+fn is_equal_except_scale(old: &ServiceSpec, new: &ServiceSpec) -> bool {
+    let mut scaled = ServiceSpec { template: new.template.clone(), replicas: new.replicas, ..old.clone() };
+    // The default order of an update depends on the number of replicas.
+    scaled.update.stop_first = new.update.stop_first;
+
+    scaled == *new && old.template.runs_like(&new.template)
 }
 
 /// The newest revision, and those to which failed updates have returned.
@@ -117,52 +120,30 @@ fn present_revisions(stack: &Stack) -> Vec<&Revision> {
     numbers.iter().filter_map(|number| stack.revisions.get(number)).map(|revision| &**revision).collect()
 }
 
-/// The names of the privileges in a revision that membership in a team does not give, each with its services.
-fn lacking_privileges<'a>(
-    team: &Team,
-    stack_user: &str,
-    revision: &'a Revision,
-) -> BTreeMap<String, Vec<&'a String>> {
-    let mut privileges = BTreeMap::<_, Vec<_>>::new();
-    for (service, spec) in &revision.services {
-        let task = template_task(&spec.template);
-        let mut values = privileged_values(&task);
-        if !team.may_publish {
-            values.extend(publications(spec));
-        }
-        if !team.may_use_agent_network && uses_agent_network(&task) {
-            values.insert("agent network".to_owned());
-        }
-        if has_compose_label(&task) {
-            values.insert("labels of Compose".to_owned());
-        }
-        for user in commands(&task).map(|command| command.user()).chain([stack_user]) {
-            if !user.is_empty() && user != team.unix_user {
-                values.insert(format!("user ({user})"));
-            }
-        }
+/// Describes the privileges of a service that membership in a team does not give.
+fn lacking_privileges(team: &Team, stack_user: &str, spec: &ServiceSpec) -> BTreeSet<String> {
+    let task = template_task(&spec.template);
+    let mut privileges = privileged_values(&task);
+    if is_privileged(&task) && task.container.as_ref().is_some_and(|container| container.docker.is_some()) {
+        privileges.insert("Docker without the confinement of teams".to_owned());
+    }
 
-        for value in values {
-            privileges.entry(privilege_name(&value, &task)).or_default().push(service);
+    if !team.may_publish {
+        privileges.extend(publications(spec));
+    }
+    if !team.may_use_agent_network && uses_agent_network(&task) {
+        privileges.insert("agent network".to_owned());
+    }
+    if has_compose_label(&task) {
+        privileges.insert("labels of Compose".to_owned());
+    }
+
+    for user in commands(&task).map(|command| command.user()).chain([stack_user]) {
+        if !user.is_empty() && user != team.unix_user {
+            privileges.insert(format!("user ({user})"));
         }
     }
     privileges
-}
-
-/// Turns a description such as `cap_add (MKNOD)` into the word `cap_add=MKNOD`. A mount that the task only
-/// reads ends with `:ro`, so that writing needs a consent of its own.
-fn privilege_name(description: &str, task: &TaskInfo) -> String {
-    let Some((field, value)) = description.strip_suffix(')').and_then(|text| text.split_once(" (")) else {
-        return description.replace(' ', "-");
-    };
-
-    let mut volumes = task.container.iter().flat_map(|container| &container.volumes);
-    let is_written = volumes.any(|volume| {
-        let named = volume.source.as_ref().and_then(|source| source.docker_volume.as_ref());
-        volume.mode() != Mode::Ro && named.map_or(volume.host_path(), |named| named.name.as_str()) == value
-    });
-    let suffix = if field == "volumes" && !is_written { ":ro" } else { "" };
-    format!("{field}={value}{suffix}")
 }
 
 /// The Unix user of a stack whose definition names none.
@@ -176,21 +157,67 @@ pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec
     let inputs = inputs(state, &stack.name, revision);
     let mut lines: Vec<_> = inputs.iter().map(|input| format!("{} {}", input.kind, input.name)).collect();
 
-    let user = state.framework(&stack.framework).map(|framework| &*framework.spec.user);
-    if let Some(user) = user.filter(|user| *user != default_user(state, &stack.role)) {
+    let default_user = default_user(state, &stack.role);
+    let user = state.framework(&stack.framework).map_or(default_user, |framework| &framework.spec.user);
+    if user != default_user {
         lines.push(format!("privilege x-mesarch.user ({user})"));
     }
 
-    let mut privileges = BTreeMap::<String, Vec<&String>>::new();
+    let team = state.security().teams.get(stack.role.top_level());
+    let mut holders = BTreeMap::<String, Vec<&str>>::new();
     for (name, spec) in &revision.services {
-        let mut values = privileged_values(&template_task(&spec.template));
-        values.extend(publications(spec));
-        for privilege in values {
-            privileges.entry(privilege).or_default().push(name);
+        let mut privileges = team.map(|team| lacking_privileges(team, user, spec)).unwrap_or_default();
+        if !privileges.is_empty() {
+            lines.push(format!("privileged service {name}, which runs {}", describe_program(spec)));
+        }
+
+        privileges.extend(privileged_values(&template_task(&spec.template)));
+        privileges.extend(publications(spec));
+        for privilege in privileges {
+            holders.entry(privilege).or_default().push(name);
         }
     }
-    for (privilege, services) in privileges {
-        lines.push(format!("privilege {privilege}, for {}", first_few(services)));
+
+    for (privilege, services) in holders {
+        lines.push(format!("privilege {privilege}, for {}", services.join(", ")));
     }
     lines
+}
+
+/// Describes the image and the commands of a service. The rest of a plan shows only differences, and a member
+/// may have deployed these before the service got its privileges.
+fn describe_program(spec: &ServiceSpec) -> String {
+    let task = template_task(&spec.template);
+    let mut parts: Vec<_> = spec.template.image().iter().map(|image| format!("the image {image}")).collect();
+    for command in commands(&task) {
+        let program = command.value.iter().filter(|value| command.arguments.first() != Some(value));
+        let words: Vec<_> = program.chain(&command.arguments).map(String::as_str).collect();
+        if !words.is_empty() {
+            parts.push(format!("`{}`", words.join(" ")));
+        }
+    }
+    parts.join(" and ")
+}
+
+/// Returns an error for each volume that has a driver or options, and the name of a team's own volume.
+///
+/// Docker keeps the options with the name. Any member could mount that name later, without a consent.
+pub(super) fn team_volumes_with_options(state: &State, revision: &Revision) -> Vec<String> {
+    let mut errors = Vec::new();
+    for (service, spec) in &revision.services {
+        let mounts = template_task(&spec.template).container.unwrap_or_default().volumes;
+        for volume in mounts.into_iter().filter_map(|mount| mount.source?.docker_volume) {
+            let owner =
+                team::of_volume(&volume.name).filter(|name| state.security().teams.contains_key(*name));
+            if let Some(owner) = owner
+                && !team::is_plain(&volume)
+            {
+                errors.push(format!(
+                    "services.{service}: volumes: {} cannot have a driver or options, because every member of the team {owner} may mount it; choose a name that does not begin with `{owner}.`",
+                    volume.name
+                ));
+            }
+        }
+    }
+    errors
 }

@@ -193,8 +193,8 @@ impl Request {
         match plan {
             Ok(plan) => {
                 print(&pages::plan(&plan, self.is_verbose))?;
-                // A user who is asked for consent must see everything that the stack gets.
-                if self.is_verbose || !plan.consents.is_empty() {
+                // A user who gives a consent, now or in advance, must see everything that the stack gets.
+                if self.is_verbose || !plan.consents.is_empty() || !self.consent.allow.is_empty() {
                     print(&pages::inputs(&plan))?;
                 }
 

@@ -11,8 +11,8 @@ use crate::confirmation::{Confirmation, ask_terminal};
 #[derive(clap::Args, Clone, Default, PartialEq)]
 pub(super) struct ConsentFlags {
     /// Accept a risk for data:NAME, or let the stack take something that is not its own: file:PATH (also a
-    /// folder), variable:NAME, secret:NAME, link:STACK/SERVICE, volume:NAME or privilege:NAME; may be
-    /// repeated
+    /// folder), variable:NAME, secret:NAME, link:STACK/SERVICE or volume:NAME. privileged:SERVICE accepts a
+    /// change of a service with privileges that its team lacks; may be repeated
     #[arg(long, value_name = "KIND:NAME", value_parser = parse_name)]
     pub(super) allow: Vec<String>,
     /// Do not ask for confirmation. A change that needs --allow is then refused
@@ -20,11 +20,12 @@ pub(super) struct ConsentFlags {
     yes: bool,
 }
 
+/// Accepts any kind, because the masters may have another version. Their refusal names the right flag.
 fn parse_name(text: &str) -> Result<String, String> {
-    const KINDS: [&str; 7] = ["data", "file", "variable", "secret", "link", "volume", "privilege"];
     match text.split_once(':') {
-        Some((kind, name)) if KINDS.contains(&kind) && !name.is_empty() => Ok(text.to_owned()),
-        _ => Err(format!("expected KIND:NAME with one of these kinds: {}", KINDS.join(", "))),
+        Some((kind, name)) if !kind.is_empty() && !name.is_empty() => Ok(text.to_owned()),
+        _ => Err("expected KIND:NAME, such as data:shop_db; `mesarch stack plan` shows what a change needs"
+            .to_owned()),
     }
 }
 

@@ -654,34 +654,96 @@ fn secrets_are_copied_and_sealed_and_only_a_new_value_makes_a_revision() {
     assert_eq!(cluster.revision("a"), 3);
 }
 
+/// A container that mounts the volume `name` with these options of its driver.
+fn with_volume_options(name: &str, options: &[(&str, &str)]) -> Value {
+    let parameters: Vec<_> = options.iter().map(|(key, value)| json!({"key": key, "value": value})).collect();
+    let mut task = with_volume();
+    task["container"]["volumes"][0]["source"]["docker_volume"] =
+        json!({"name": name, "driver_options": {"parameter": parameters}});
+    task
+}
+
 #[test]
-fn a_privilege_that_the_team_lacks_needs_consent_once() {
-    let mut cluster = Cluster::new();
-    let admin = Permissions::all();
-    let file = |role: &str, mode: &str| {
-        let mut task = with_host_path();
-        task["container"]["volumes"][0] = json!({"mode": mode, "container_path": "/host", "host_path": "/"});
-        deploy(role, task)
-    };
-    let reading = ["privilege:volumes=/:ro"];
-    assert!(cluster.missing("a", file("*", "RO"), &[]).is_empty());
-    assert_eq!(cluster.missing("a", file("shop", "RO"), &[]), reading);
-    assert!(cluster.missing("a", file("shop", "RO"), &reading).is_empty());
-    assert!(cluster.prepare(&cluster.user(&["shop"], &[]), "a", file("shop", "RO"), &reading).is_err());
-
-    cluster.expect(&admin, "a", file("shop", "RO"), "");
-    assert!(cluster.missing("a", file("shop", "RO"), &[]).is_empty());
-    assert_eq!(cluster.missing("a", file("shop", "RW"), &[]), ["privilege:volumes=/"]);
-
-    let Change::Deploy(mut moved) = file("shop", "RO") else { panic!("no definition") };
-    moved.services[0].name = "other".into();
-    assert_eq!(cluster.missing("a", Change::Deploy(moved), &[]), reading);
-
-    cluster.expect(&admin, "a", deploy("shop", Value::Null), "");
-    assert_eq!(cluster.missing("a", Change::Rollback(1), &[]), reading);
+fn a_service_with_a_privilege_that_its_team_lacks_needs_consent() {
+    let cluster = Cluster::new();
+    let consent = ["privileged:web"];
+    assert!(cluster.missing("a", deploy("*", with_host_path()), &[]).is_empty());
+    assert!(cluster.missing("a", deploy("shop", with_volume()), &[]).is_empty());
+    assert_eq!(cluster.missing("a", deploy("shop", with_host_path()), &["privileged:db"]), consent);
+    assert!(cluster.missing("a", deploy("shop", with_host_path()), &consent).is_empty());
 
     let as_root = Definition { user: "root".into(), ..definition("shop", Value::Null) };
-    assert_eq!(cluster.missing("b", Change::Deploy(as_root), &[]), ["privilege:user=root"]);
+    assert_eq!(cluster.missing("b", Change::Deploy(as_root), &[]), consent);
+
+    // The consent is no permission.
+    let member = cluster.user(&["shop"], &[]);
+    assert!(cluster.prepare(&member, "a", deploy("shop", with_host_path()), &consent).is_err());
+}
+
+#[test]
+fn each_change_of_a_privileged_service_needs_consent_again() {
+    let admin = Permissions::all();
+    let consent = ["privileged:web"];
+    let task = with_volume_options("data", &[("type", "tmpfs"), ("device", "tmpfs")]);
+    let edited = |edit: fn(&mut Definition)| {
+        let mut definition = definition("shop", task.clone());
+        edit(&mut definition);
+        Change::Deploy(definition)
+    };
+    let mut cluster = Cluster::new();
+    cluster.expect(&admin, "a", edited(|_| {}), "");
+
+    let overlay = [("type", "overlay"), ("device", "tmpfs"), ("o", "lowerdir=/etc:/srv")];
+    let mut other_image = task.clone();
+    other_image["container"]["docker"]["image"] = json!("evil");
+    for change in [
+        deploy("shop", with_volume_options("data", &overlay)),
+        deploy("shop", other_image),
+        edited(|file| drop(file.services[0].labels.insert("new".into(), "label".into()))),
+    ] {
+        assert_eq!(cluster.missing("a", change.clone(), &[]), consent, "{change:?}");
+    }
+
+    for change in [
+        edited(|_| {}),
+        edited(|file| file.services[0].replicas = Some(0)),
+        Change::Scale(Scale { service: "web".into(), replicas: Some(0) }),
+        Change::Stop("web".into()),
+        Change::Restart("web".into()),
+    ] {
+        assert_eq!(cluster.missing("a", change.clone(), &[]), [""; 0], "{change:?}");
+    }
+
+    cluster.expect(&admin, "a", deploy("shop", Value::Null), "");
+    assert_eq!(cluster.missing("a", Change::Rollback(1), &[]), consent);
+}
+
+#[test]
+fn the_plan_shows_all_that_a_privileged_service_gets() {
+    let mut cluster = Cluster::new();
+    let mut task = with_volume_options("data", &[("type", "overlay"), ("o", "lowerdir=/etc:/srv")]);
+    task["command"] = json!({"value": "tar -c /a", "user": "root"});
+    let mut file = definition("shop", task);
+    file.services =
+        (1..=7).map(|n| Service { name: format!("web{n}"), ..file.services[0].clone() }).collect();
+    cluster.expect(&Permissions::all(), "a", Change::Deploy(file), "");
+
+    let stack = cluster.0.state.stack("a").unwrap();
+    let lines = describe(&cluster.0.state, stack, &stack.revisions[&1]);
+    for part in ["type=overlay", "o=lowerdir=/etc:/srv", "user (root)", "image db", "tar -c /a"] {
+        assert!(lines.iter().any(|line| line.contains(part) && line.contains("web7")), "{part}: {lines:#?}");
+    }
+}
+
+#[test]
+fn a_volume_that_each_member_of_a_team_may_mount_has_no_options() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let bound = |name| with_volume_options(name, &[("type", "none"), ("o", "bind"), ("device", "/etc")]);
+    for role in ["shop", "blog", "*"] {
+        cluster.expect(&admin, "a", deploy(role, bound("shop.etc")), "every member of the team shop");
+    }
+    cluster.expect(&admin, "a", deploy("shop", bound("other.etc")), "");
 }
 
 #[test]
@@ -781,10 +843,7 @@ fn a_stack_with_the_name_of_a_removed_one_gets_the_data_of_another_team_only_wit
     cluster.expect(&admin, "a", Change::Remove(Remove {}), "");
     assert_eq!(cluster.0.apply(Command::Secure(SecurityChange::RemoveTeam("shop".into()))), Outcome::Done);
     for role in ["blog", "*"] {
-        assert_eq!(
-            cluster.missing("a", deploy(role, task.clone()), &["privilege:volumes=/srv"]),
-            ["volume:a:/srv"]
-        );
+        assert_eq!(cluster.missing("a", deploy(role, task.clone()), &["privileged:web"]), ["volume:a:/srv"]);
     }
     // This volume has no record.
     assert_eq!(cluster.missing("a", deploy_external("shop.data"), &[]), ["volume:shop.data"]);
@@ -982,7 +1041,7 @@ fn a_plain_command_needs_the_permission_of_its_team_or_the_consent_of_an_adminis
     cluster.expect(&alice, "a", Change::Restart("web".into()), "team add shop --agent-network");
     cluster.expect(&alice, "a", deploy_container(|_| {}), "an administrator must deploy this change");
     cluster.expect(&alice, "b", plain(), "team add shop --agent-network");
-    assert_eq!(cluster.missing("b", plain(), &[]), ["privilege:agent-network"]);
+    assert_eq!(cluster.missing("b", plain(), &[]), ["privileged:web"]);
     cluster.expect(&alice, "b", deploy_container(|_| {}), "");
     cluster.expect(&cluster.user(&["shop"], &["run_privileged_containers"]), "c", plain(), "");
 }
