@@ -1,5 +1,6 @@
 """The package finds the same cluster and user as the command."""
 
+import fcntl
 import json
 import os
 import shutil
@@ -69,6 +70,7 @@ def test_both_act_as_the_same_user(shared_cluster, files, monkeypatch, variables
         ("MESARCH_CONFIG=ann.toml MESARCH_CONTEXT=c", "no context 'c'"),
         ("MESARCH_CONFIG=ann.toml MESARCH_MASTER=zk://a/b", "not the address"),
         ("MESARCH_MASTER={master} MESARCH_TOKEN=file://{here}/token", "only with TLS"),
+        ("XDG_RUNTIME_DIR={dev} MESARCH_TOKEN=file://{here}/token", "only with TLS"),
         ("MESARCH_CONFIG=typo.toml", "`masters` is unknown"),
         ("MESARCH_CONFIG=missing.toml", "missing.toml"),
     ],
@@ -80,16 +82,32 @@ def test_both_refuse_the_same_settings(files, monkeypatch, variables, error):
         Pool("who")
 
 
-def test_only_one_running_dev_cluster_of_this_user_is_chosen(shared_cluster, tmp_path):
-    masters = shared_cluster.ready["masters"]
-    for name, addresses in {"first": masters, "second": masters, "stopped": ["127.0.0.1:1"]}.items():
-        (tmp_path / "mesarch" / name).mkdir(parents=True)
-        (tmp_path / "mesarch" / name / "dev.json").write_text(json.dumps({"masters": addresses}))
-    with pytest.raises(MesarchError, match="several clusters"):
-        Config.find()
+def test_only_a_locked_entry_in_a_private_directory_is_a_dev_cluster(tmp_path):
+    registry = tmp_path / f".mesarch-dev-{os.getuid()}"
+    registry.mkdir(mode=0o700)
+    for name in ["first", "second"]:
+        (registry / name).write_text(json.dumps({"masters": [f"{name}:1"], "config": None}))
+    default = ["127.0.0.1:5050"]
+    assert Config.find().masters == default
 
-    os.chown(tmp_path / "mesarch/second/dev.json", 1, 1)
-    assert Config.find().masters == masters
+    with (registry / "first").open() as first:
+        fcntl.flock(first, fcntl.LOCK_EX)
+        with (registry / "second").open() as second:
+            fcntl.flock(second, fcntl.LOCK_EX)
+            with pytest.raises(MesarchError, match="several clusters"):
+                Config.find()
+        assert Config.find().masters == ["first:1"]
+
+        registry.chmod(0o702)
+        assert Config.find().masters == default
+        registry.chmod(0o700)
+
+        os.chown(registry, 1, 1)
+        assert Config.find().masters == default
+        os.chown(registry, os.getuid(), os.getgid())
+
+        registry.symlink_to(registry.rename(tmp_path / "elsewhere"))
+        assert Config.find().masters == default
 
 
 def test_the_keys_of_a_local_master_never_replace_a_named_user(files, monkeypatch):

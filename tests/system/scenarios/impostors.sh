@@ -158,4 +158,43 @@ END
   lacks 'href="https://10.0.0.1:8443' "${page[@]}"
 }
 
+case_no_command_takes_the_program_of_another_user_for_a_dev_cluster() {
+  add_lan 1 0
+  bootstrap start_master
+  token=$(sed -n 's/^token = "\(.*\)"/\1/p' admin.toml)
+  unset MESARCH_CONFIG
+  export MESARCH_MASTER_KEYS=$work/m1/security
+
+  # Like cron and sudo, the lab sets no XDG_RUNTIME_DIR. In the worst case, the home folder is the temporary one.
+  install --directory --mode=1777 tmp
+  export TMPDIR=$work/tmp HOME=$work/tmp
+  as_intruder=(setpriv --reuid=1000 --regid=1000 --clear-groups)
+  spawn intruder hub "${as_intruder[@]}" busybox httpd -f -p 127.0.0.1:7000
+  eventually busybox nc 127.0.0.1 7000 -e true
+
+  # Root owns many files whose content a task chooses, such as its output.
+  echo '{ "masters": ["127.0.0.1:7000"], "dir": "/intruder", "config": null }' >stdout
+  for planted in tmp/mesarch-0/1 tmp/.mesarch-dev-0; do
+    "${as_intruder[@]}" mkdir --parents "$planted"
+    "${as_intruder[@]}" ln --symbolic "$work/stdout" "$planted/dev.json"
+  done
+  "${as_intruder[@]}" chmod 700 tmp/.mesarch-dev-0
+  spawn lock hub "${as_intruder[@]}" flock "$work/stdout" sleep 600
+  eventually fails_with '' flock --nonblock stdout true
+
+  prints '(master)' mesarch whoami
+  unset MESARCH_MASTER_KEYS
+  prints '127.0.0.1:5050' mesarch whoami
+
+  : Even a real dev cluster of the user gets no token of another cluster.
+  export HOME=$work
+  spawn dev hub mesarch dev --secure --masters=1 --agents=0
+  eventually prints admin mesarch whoami
+  MESARCH_TOKEN=$token fails_with 'only sent over TLS' mesarch whoami
+
+  : After a crash, its ports may belong to anybody.
+  kill_server dev
+  prints '127.0.0.1:5050' mesarch whoami
+}
+
 run_case "$@"

@@ -151,6 +151,7 @@ cases! {
     a_container_claims_the_address_of_its_neighbor_only_with_cap_add,
     a_team_reaches_only_the_operators_nameserver_on_its_agent,
     the_name_of_a_service_never_resolves_outside,
+    no_command_takes_the_program_of_another_user_for_a_dev_cluster,
 }
 
 cases! {

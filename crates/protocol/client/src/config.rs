@@ -127,6 +127,11 @@ impl Config {
         }
     }
 
+    /// Returns true if the configuration has a CA or any part of a credential.
+    pub(crate) fn has_access_settings(&self) -> bool {
+        self.ca.is_some() || self.user.is_some() || self.token.is_some() || self.master_keys.is_some()
+    }
+
     /// The file with the CA, unless the configuration contains the CA itself.
     pub fn ca_file(&self) -> Option<PathBuf> {
         self.ca.as_ref().filter(|ca| !ca.contains("-----BEGIN")).map(|path| self.beside(Path::new(path)))

@@ -312,13 +312,4 @@ pub enum ResolveError {
         /// The running clusters.
         clusters: Vec<Masters>,
     },
-    /// The directory with the running development clusters cannot be read.
-    #[error("cannot search for running dev clusters in {}", path.display())]
-    Folder {
-        /// Path of the directory.
-        path: PathBuf,
-        /// The cause.
-        #[source]
-        source: std::io::Error,
-    },
 }

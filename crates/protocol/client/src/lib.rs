@@ -31,6 +31,7 @@ mod access;
 pub mod backoff;
 pub mod builders;
 pub mod config;
+pub mod dev_registry;
 mod error;
 mod event_budget;
 pub mod exec;

@@ -24,7 +24,7 @@ pub(crate) fn keys(config: &Config) -> Option<PathBuf> {
     if let Some(keys) = &config.master_keys {
         return Some(config.beside(keys));
     }
-    if config.token.is_some() || config.user.is_some() || config.ca.is_some() {
+    if config.has_access_settings() {
         return None;
     }
     Some(KEYS_DEFAULT.into())

@@ -2,18 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{TcpStream, ToSocketAddrs};
-use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
 use mesarch_security::flag_value;
 pub use mesarch_types::address::MasterAddress;
 use mesarch_types::address::{Address, entries, parse_member};
-use serde::Deserialize;
 
 use crate::{
-    Access, config::Config, error::ResolveError, learned_masters::LearnedMasters, local_master,
+    Access,
+    config::Config,
+    dev_registry::{DevCluster, DevRegistry},
+    error::ResolveError,
+    learned_masters::LearnedMasters,
+    local_master,
     operator::Operator,
 };
 
@@ -23,10 +24,6 @@ pub const MASTERS_VARIABLE: &str = "MESARCH_MASTER";
 pub const ADDRESS_DEFAULT: &str = "127.0.0.1:5050";
 /// Port of an address without a port.
 pub const PORT_DEFAULT: u16 = 5050;
-/// File that a running `mesarch dev` cluster writes to its own directory below [`runtime_dir`].
-pub const DEV_FILE: &str = "dev.json";
-/// Timeout for a connection to a master of a development cluster, which runs on the same machine.
-const ALIVE_WITHIN: Duration = Duration::from_millis(200);
 
 /// The masters of a cluster, and the source of their addresses.
 #[derive(Clone, Debug)]
@@ -54,7 +51,7 @@ pub enum Source {
     ConfigFile(PathBuf),
     /// A context that the user has named for this command. Contains its name.
     Context(String),
-    /// The only running development cluster on this machine. Contains its data directory.
+    /// The user's only running development cluster. Contains its data directory.
     DevCluster(PathBuf),
     /// The master on this machine, see [`local_master`].
     LocalMaster,
@@ -158,37 +155,58 @@ impl Masters {
 /// Determines the masters' addresses, and the access that [`config`](crate::config) describes.
 ///
 /// The first of these sources counts: the flag, [`MASTERS_VARIABLE`], the configuration file
-/// ([`Config::of_user`]), the only running development cluster on this machine, the [`local_master`],
+/// ([`Config::of_user`]), the only running development cluster of this user, the [`local_master`],
 /// [`ADDRESS_DEFAULT`].
+///
+/// A development cluster and the local master bring their own CA and credential. They do not count for a user
+/// who has configured either, so a credential never reaches a cluster that the user has not chosen.
 ///
 /// # Errors
 /// Returns an error if several development clusters run, so that no command reaches a cluster by accident.
 pub fn resolve(flag: Option<&str>) -> Result<Masters, ResolveError> {
-    let config = Config::of_user()?;
-    let (addresses, source) = addresses(flag, &config)?;
-    if source == Source::Default
-        && let Some(keys) = local_master::keys(&config.clone().with_environment())
+    let config = Config::of_user()?.with_environment();
+    let dev_clusters = match DevRegistry::of_user() {
+        Some(registry) if !config.has_access_settings() => registry.running(),
+        _ => Vec::new(),
+    };
+
+    if let Some((addresses, source)) = named_addresses(flag, &config)? {
+        let is_named = |dev: &&DevCluster| addresses.iter().all(|address| dev.masters.contains(address));
+        if let Some(dev) = dev_clusters.iter().find(is_named) {
+            return Masters::new(addresses, source, &config_of(dev)?, true);
+        }
+
+        let is_chosen = source == Source::Flag;
+        return Masters::new(addresses, source, &config, is_chosen);
+    }
+
+    match &dev_clusters[..] {
+        [] => {}
+        [dev] => return masters_of(dev),
+        several => {
+            let clusters = several.iter().map(masters_of).collect::<Result<_, _>>()?;
+            return Err(ResolveError::SeveralDev { clusters });
+        }
+    }
+
+    if let Some(keys) = local_master::keys(&config)
         && let Some(members) = local_master::addresses(&keys)
     {
         let config = Config { master_keys: Some(keys), ..Config::default() };
         return Masters::new(members, Source::LocalMaster, &config, false);
     }
+    Masters::new(vec![ADDRESS_DEFAULT.to_owned()], Source::Default, &config, false)
+}
 
-    // A development cluster has its own CA, or none.
-    let is_named = |dev: &Dev| dev.masters.iter().any(|master| addresses.contains(master));
-    let is_open = matches!(source, Source::DevCluster(_)) || config.ca.is_none();
-    let dev = if is_open {
-        registered(&runtime_dir()).unwrap_or_default().into_iter().find(is_named)
-    } else {
-        None
-    };
-    let config = match dev.map(|dev| dev.config.filter(|path| path.exists())) {
-        Some(Some(path)) => Config::read(&path)?,
-        Some(None) => Config::default(),
-        None => config,
-    };
-    let is_chosen = matches!(source, Source::Flag | Source::DevCluster(_));
-    Masters::new(addresses, source, &config.with_environment(), is_chosen)
+fn masters_of(dev: &DevCluster) -> Result<Masters, ResolveError> {
+    Masters::new(dev.masters.clone(), Source::DevCluster(dev.dir.clone()), &config_of(dev)?, true)
+}
+
+fn config_of(dev: &DevCluster) -> Result<Config, ResolveError> {
+    match &dev.config {
+        Some(path) => Config::read(path),
+        None => Ok(Config::default()),
+    }
 }
 
 /// Like [`resolve`], for a context that the user has just named. Environment variables do not override its
@@ -205,22 +223,22 @@ pub fn resolve_context(name: &str, flag: Option<&str>) -> Result<Masters, Resolv
     Masters::new(addresses, Source::Context(name.to_owned()), &config, flag.is_some())
 }
 
-fn addresses(flag: Option<&str>, config: &Config) -> Result<(Vec<String>, Source), ResolveError> {
+/// Returns the addresses that the user has named, if any.
+fn named_addresses(
+    flag: Option<&str>,
+    config: &Config,
+) -> Result<Option<(Vec<String>, Source)>, ResolveError> {
     if let Some(text) = flag {
-        return Ok((parse_setting(text, "--master")?, Source::Flag));
+        return Ok(Some((parse_setting(text, "--master")?, Source::Flag)));
     }
     if let Some(text) = std::env::var(MASTERS_VARIABLE).ok().filter(|text| !text.trim().is_empty()) {
-        return Ok((parse_setting(&text, MASTERS_VARIABLE)?, Source::Variable));
+        return Ok(Some((parse_setting(&text, MASTERS_VARIABLE)?, Source::Variable)));
     }
-    if let Some(text) = &config.master {
-        let wrong = |error: ResolveError| ResolveError::Config {
-            path: config.path.clone(),
-            reason: error.to_string(),
-        };
-        return Ok((parse_setting(text, "master").map_err(wrong)?, Source::ConfigFile(config.path.clone())));
-    }
-    let dev = only_dev(&runtime_dir())?.map(|dev| (dev.addresses, dev.source));
-    Ok(dev.unwrap_or_else(|| (vec![ADDRESS_DEFAULT.to_owned()], Source::Default)))
+
+    let Some(text) = &config.master else { return Ok(None) };
+    let addresses = parse_setting(text, "master")
+        .map_err(|error| ResolveError::Config { path: config.path.clone(), reason: error.to_string() })?;
+    Ok(Some((addresses, Source::ConfigFile(config.path.clone()))))
 }
 
 /// Like [`parse`], and `file:///PATH` stands for the content of the file. The text must therefore come from
@@ -240,63 +258,6 @@ pub fn parse(text: &str, origin: &'static str) -> Result<Vec<String>, ResolveErr
     }
     let with_port = |address: Address| address.with_port_or(PORT_DEFAULT);
     entries(text).map(|entry| Address::parse(entry).map(with_port).ok_or_else(|| wrong(entry))).collect()
-}
-
-/// Directory in which running development clusters are registered: `$XDG_RUNTIME_DIR/mesarch`, or a directory
-/// of this user in the temporary directory.
-pub fn runtime_dir() -> PathBuf {
-    match std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty()) {
-        Some(dir) => Path::new(&dir).join("mesarch"),
-        None => std::env::temp_dir().join(format!("mesarch-{}", rustix::process::getuid().as_raw())),
-    }
-}
-
-/// Returns the registered development cluster that answers, if there is exactly one.
-fn only_dev(dir: &Path) -> Result<Option<Masters>, ResolveError> {
-    let running = registered(dir)?.into_iter().filter(|dev| dev.masters.iter().any(|master| answers(master)));
-    let masters = |dev: Dev| Masters {
-        configured: dev.masters.len(),
-        addresses: dev.masters,
-        source: Source::DevCluster(dev.dir),
-        access: Access::default(),
-        learned: None,
-    };
-    let mut clusters: Vec<Masters> = running.map(masters).collect();
-    clusters.sort_by(|one, other| one.addresses.cmp(&other.addresses));
-    match clusters.len() {
-        0 | 1 => Ok(clusters.pop()),
-        _ => Err(ResolveError::SeveralDev { clusters }),
-    }
-}
-
-/// The entry of a development cluster.
-#[derive(Deserialize)]
-struct Dev {
-    masters: Vec<String>,
-    dir: PathBuf,
-    /// The administrator's configuration, if the cluster has security.
-    config: Option<PathBuf>,
-}
-
-/// Reads the registered clusters. Ignores files of other users and incomplete files.
-fn registered(dir: &Path) -> Result<Vec<Dev>, ResolveError> {
-    let entries = match std::fs::read_dir(dir) {
-        Ok(entries) => entries,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(source) => return Err(ResolveError::Folder { path: dir.to_owned(), source }),
-    };
-    let read = |path: PathBuf| {
-        let is_own = std::fs::metadata(&path).ok()?.uid() == rustix::process::getuid().as_raw();
-        serde_json::from_slice(&std::fs::read(path).ok()?).ok().filter(|_| is_own)
-    };
-    Ok(entries.filter_map(|entry| read(entry.ok()?.path().join(DEV_FILE))).collect())
-}
-
-fn answers(address: &str) -> bool {
-    let Ok(mut candidates) = address.to_socket_addrs() else {
-        return false;
-    };
-    candidates.any(|candidate| TcpStream::connect_timeout(&candidate, ALIVE_WITHIN).is_ok())
 }
 
 /// Parses `1=host:raftport/clientport,…` into addresses by node id. An empty text means no masters. If
@@ -352,8 +313,8 @@ mod tests {
         let path = dir.path().join("config.toml");
         let read = |text: &str| {
             std::fs::write(&path, text).unwrap();
-            let found = Config::read(&path).and_then(|config| addresses(None, &config));
-            found.map(|(addresses, _)| Some(addresses)).map_err(|error| error.to_string())
+            let found = Config::read(&path).and_then(|config| named_addresses(None, &config));
+            found.map(|named| named.map(|(addresses, _)| addresses)).map_err(|error| error.to_string())
         };
         assert_eq!(read("master = \"m1,m2:7\""), Ok(Some(vec!["m1:5050".to_owned(), "m2:7".to_owned()])));
         for (text, part) in [("masters = 1", "masters"), ("master = \"a:x\"", "a:x"), ("master", "expected")]
@@ -361,34 +322,6 @@ mod tests {
             let error = read(text).unwrap_err();
             assert!(error.contains("config.toml") && error.contains(part), "{error}");
         }
-    }
-
-    fn list(dir: &Path, name: &str, content: &str) {
-        std::fs::create_dir_all(dir.join(name)).unwrap();
-        std::fs::write(dir.join(name).join(DEV_FILE), content).unwrap();
-    }
-
-    #[test]
-    fn a_running_dev_cluster_is_found_unless_there_are_several() {
-        let dir = tempfile::tempdir().unwrap();
-        let alive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        // Bound and not listening: connections are refused, and nobody else gets the port.
-        let dead = tokio::net::TcpSocket::new_v4().unwrap();
-        dead.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let alive = alive.local_addr().unwrap().to_string();
-        let dead = dead.local_addr().unwrap().to_string();
-        let dev =
-            |masters: &[&str], dir: &str| serde_json::json!({"masters": masters, "dir": dir}).to_string();
-        assert!(only_dev(&dir.path().join("absent")).unwrap().is_none());
-        list(dir.path(), "broken", "{");
-        list(dir.path(), "dead", &dev(&[&dead], "/dead"));
-        assert!(only_dev(dir.path()).unwrap().is_none());
-        list(dir.path(), "first", &dev(&[&dead, &alive], "/first"));
-        let found = only_dev(dir.path()).unwrap().unwrap();
-        assert_eq!(found.to_string(), format!("{dead},{alive} (`mesarch dev` in /first)"));
-        list(dir.path(), "second", &dev(&[&alive], "/second"));
-        let error = only_dev(dir.path()).unwrap_err().to_string();
-        assert!(["/first", "/second", "--master"].iter().all(|part| error.contains(part)), "{error}");
     }
 
     #[test]

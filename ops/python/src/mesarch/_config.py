@@ -1,18 +1,18 @@
 """Finds the masters and the credential by the rules of the command `mesarch`."""
 
 import base64
+import fcntl
 import json
 import os
 import re
-import socket
 import ssl
+import stat
 import tomllib
 from contextlib import suppress
 from dataclasses import dataclass, field
 from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Any, Self
-from urllib.parse import urlsplit
 
 from ._errors import MesarchError
 
@@ -20,6 +20,7 @@ Settings = dict[str, Any]
 
 KEYS = {"master": str, "ca": str, "user": str, "token": str, "master_keys": str, "context": str, "contexts": dict}
 ADDRESS = re.compile(r"(https?://|mesos://)?(master@)?(?P<host>[\w.-]+|\[[\w:.%]+\])(:(?P<port>\d{1,5}))?/*")
+ACCESS_KEYS = {"ca", "user", "token", "master_keys"}
 LOCAL_MASTER_KEYS = "/var/lib/mesarch/master/security"
 PEM_MARK = "-----BEGIN"
 
@@ -37,11 +38,11 @@ class Config:
         """Returns the user's configuration, or raises `MesarchError`.
 
         The first of these names the masters: `master` (like `--master`), `MESARCH_MASTER`, the configuration file or its current
-        context, the only running `mesarch dev`, the master on this machine, and 127.0.0.1:5050.
+        context, the only running `mesarch dev`, the master on this machine, and 127.0.0.1:5050. `mesarch dev` and the local
+        master count only if neither a CA nor a credential is configured.
         """
         try:
-            masters, settings = _choose_cluster(master, _user_settings())
-            settings = _with_environment(settings)
+            masters, settings = _choose_cluster(master, _with_environment(_user_settings()))
             return cls(masters, _tls(settings), _authorization(settings))
         except OSError as error:
             raise MesarchError(f"cannot use the configuration: {error}") from error
@@ -81,33 +82,29 @@ def _read(path: Path) -> Settings:
 
 
 def _choose_cluster(master: str | None, settings: Settings) -> tuple[list[str], Settings]:
+    # A configured credential must not reach a cluster that the user has not chosen, nor be replaced by that of an administrator.
+    has_access_settings = bool(settings.keys() & ACCESS_KEYS)
+    dev_clusters = [] if has_access_settings else _dev_clusters()
+
     if master is None:
         master = os.getenv("MESARCH_MASTER", "").strip() or settings.get("master")
-
-    if master is None:
-        running = [dev for dev in _dev_clusters() if any(map(_answers, dev["masters"]))]
-        if len(running) > 1:
-            choices = " or ".join(",".join(dev["masters"]) for dev in running)
-            raise MesarchError(f"several clusters of `mesarch dev` run; set MESARCH_MASTER to {choices}")
-        if running:
-            return running[0]["masters"], _dev_settings(running[0])
-        if keys := _local_keys(_with_environment(settings)):
-            with suppress(OSError):
-                return Path(keys, "masters").read_text().split(), {"master_keys": keys}
-        master = "127.0.0.1"
-
-    masters = [_address(entry) for entry in re.split(r"[,\s]+", _text(master).strip(", \n"))]
-    if "ca" not in settings:
-        for dev in _dev_clusters():
-            if set(dev["masters"]) & set(masters):
+    if master is not None:
+        masters = [_address(entry) for entry in re.split(r"[,\s]+", _text(master).strip(", \n"))]
+        for dev in dev_clusters:
+            if set(masters) <= set(dev["masters"]):
                 return masters, _dev_settings(dev)
-    return masters, settings
+        return masters, settings
 
+    if len(dev_clusters) > 1:
+        choices = " or ".join(sorted(",".join(dev["masters"]) for dev in dev_clusters))
+        raise MesarchError(f"several clusters of `mesarch dev` run; set MESARCH_MASTER to {choices}")
+    if dev_clusters:
+        return dev_clusters[0]["masters"], _dev_settings(dev_clusters[0])
 
-def _local_keys(settings: Settings) -> str | None:
-    # A user who has named a credential or a CA must never act as an administrator instead.
-    default = None if settings.keys() & {"token", "user", "ca"} else LOCAL_MASTER_KEYS
-    return settings.get("master_keys") or default
+    if keys := settings.get("master_keys") if has_access_settings else LOCAL_MASTER_KEYS:
+        with suppress(OSError):
+            return Path(keys, "masters").read_text().split(), {"master_keys": keys}
+    return ["127.0.0.1:5050"], settings
 
 
 def _address(text: str) -> str:
@@ -126,31 +123,42 @@ def _text(value: str) -> str:
 
 
 def _dev_clusters() -> list[Settings]:
-    if runtime := os.getenv("XDG_RUNTIME_DIR"):
-        folder = Path(runtime, "mesarch")
-    else:
-        folder = Path(os.getenv("TMPDIR", "/tmp"), f"mesarch-{os.getuid()}")
+    """Returns the user's running clusters of `mesarch dev`."""
+    parent = os.getenv("XDG_RUNTIME_DIR") or os.getenv("HOME")
+    if not parent:
+        return []
+    registry = Path(parent, f".mesarch-dev-{os.getuid()}")
+    if not _is_private_directory(registry):
+        return []
 
     clusters = []
-    for path in sorted(folder.glob("*/dev.json")):
-        # A cluster may be starting or stopping. Another user's file must not attract our tasks.
+    for path in registry.iterdir():
+        # A cluster may be starting or stopping.
         with suppress(OSError, ValueError):
-            if path.stat().st_uid == os.getuid():
+            if _is_locked(path):
                 clusters.append(json.loads(path.read_text()))
     return clusters
 
 
-def _dev_settings(dev: Settings) -> Settings:
-    return _read(Path(dev["config"])) if os.path.exists(dev.get("config", "")) else {}
-
-
-def _answers(address: str) -> bool:
-    url = urlsplit(f"//{address}")
+def _is_private_directory(path: Path) -> bool:
     try:
-        socket.create_connection((url.hostname, url.port or 0), timeout=0.2).close()
+        status = path.lstat()
     except OSError:
         return False
-    return True
+    return stat.S_ISDIR(status.st_mode) and status.st_uid == os.getuid() and status.st_mode & 0o077 == 0
+
+
+def _is_locked(path: Path) -> bool:
+    with path.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def _dev_settings(dev: Settings) -> Settings:
+    return _read(Path(dev["config"])) if dev["config"] else {}
 
 
 def _with_environment(settings: Settings) -> Settings:

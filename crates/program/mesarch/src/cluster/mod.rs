@@ -62,7 +62,7 @@ pub(crate) struct Ready {
     pub(crate) masters: Vec<String>,
     pub(crate) agents: Vec<String>,
     pub(crate) leader: String,
-    dir: PathBuf,
+    pub(crate) dir: PathBuf,
     pids: BTreeMap<String, u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) config: Option<PathBuf>,

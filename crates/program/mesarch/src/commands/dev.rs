@@ -1,14 +1,13 @@
 //! `mesarch dev`: runs a local cluster for development and tools.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use mesarch_client::master_discovery::{DEV_FILE, runtime_dir};
+use mesarch_client::dev_registry::{DevCluster, DevRegistry, Registration};
 use mesarch_client::readiness::active_agents;
 use mesarch_proto::cluster::SummaryRequest;
-use serde_json::Value;
 use tokio::time::interval;
 
 use crate::cluster::{Cluster, Plan, Ready};
@@ -102,7 +101,10 @@ async fn run_until_failure(cluster: &mut Cluster) -> Result<()> {
         eprint(&format!("warning: {warning}"));
     }
 
-    let _registration = Registration::new(&runtime_dir(), &ready)?;
+    let _registration = register(&ready).inspect_err(|error| {
+        let masters = ready.masters.join(",");
+        eprint(&format!("warning: commands find this cluster only with --master {masters}: {error:#}"));
+    });
     print(&format!("{}\n", serde_json::to_string(&ready)?))?;
     eprint(&match &ready.config {
         None => format!("the web UI is at http://{}/", ready.leader),
@@ -153,71 +155,10 @@ async fn watch(cluster: &mut Cluster, ready: &Ready) -> Result<()> {
     Ok(())
 }
 
-/// Directory entry by which tools find this cluster. Dropping the value removes the entry.
-struct Registration {
-    dir: PathBuf,
-}
-
-impl Registration {
-    fn new(runtime: &Path, ready: &Ready) -> Result<Self> {
-        remove_entries_with(runtime, &ready.masters);
-        let dir = runtime.join(std::process::id().to_string());
-        std::fs::create_dir_all(&dir)
-            .with_context(|| format!("cannot create the directory {}", dir.display()))?;
-        let registration = Self { dir };
-
-        let file = registration.dir.join(DEV_FILE);
-        let content: Value = serde_json::to_value(ready)?;
-        std::fs::write(&file, format!("{content}\n"))
-            .with_context(|| format!("cannot write {}", file.display()))?;
-        Ok(registration)
-    }
-}
-
-/// Removes the entries that contain one of these masters. They belong to clusters that no longer run, and
-/// tools would find the same cluster twice.
-fn remove_entries_with(runtime: &Path, masters: &[String]) {
-    for dir in std::fs::read_dir(runtime).into_iter().flatten().flatten().map(|entry| entry.path()) {
-        let text = std::fs::read(dir.join(DEV_FILE)).unwrap_or_default();
-        let entry: Value = serde_json::from_slice(&text).unwrap_or_default();
-        let mut listed = entry["masters"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        if listed.any(|master| masters.iter().any(|own| own == master)) {
-            // Another user's entry cannot be removed, and tools of this user do not read it.
-            let _ = std::fs::remove_dir_all(&dir);
-        }
-    }
-}
-
-impl Drop for Registration {
-    fn drop(&mut self) {
-        // A leftover entry is harmless: tools ignore it unless its masters answer, and a new cluster with the
-        // same addresses removes it. The parent directory can only be removed when it is empty.
-        let _ = std::fs::remove_dir_all(&self.dir);
-        if let Some(parent) = self.dir.parent() {
-            let _ = std::fs::remove_dir(parent);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    #[test]
-    fn a_restarted_cluster_replaces_its_leftover_entry() {
-        let runtime = tempfile::tempdir().unwrap();
-        for (name, master) in [("1", "127.0.0.1:5050"), ("2", "127.0.0.1:6050")] {
-            let dir = runtime.path().join(name);
-            std::fs::create_dir(&dir).unwrap();
-            std::fs::write(dir.join(DEV_FILE), json!({ "masters": [master] }).to_string()).unwrap();
-        }
-        std::fs::create_dir(runtime.path().join("other")).unwrap();
-        remove_entries_with(runtime.path(), &["127.0.0.1:5050".to_owned()]);
-        let left = std::fs::read_dir(runtime.path()).unwrap().map(|entry| entry.unwrap().file_name());
-        let mut left: Vec<_> = left.collect();
-        left.sort();
-        assert_eq!(left, ["2", "other"]);
-    }
+/// Lets the commands of this user find the cluster.
+fn register(ready: &Ready) -> Result<Registration> {
+    let registry = DevRegistry::of_user().context("neither XDG_RUNTIME_DIR nor HOME is set")?;
+    let cluster =
+        DevCluster { masters: ready.masters.clone(), dir: ready.dir.clone(), config: ready.config.clone() };
+    Ok(registry.register(&cluster)?)
 }
