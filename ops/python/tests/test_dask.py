@@ -34,6 +34,14 @@ def test_workers_scale_and_adapt(cluster):
     assert not cluster.get("frameworks")
 
 
+def test_the_scheduler_imports_from_no_directory_that_another_user_has_created(cluster, tmp_path):
+    planted = tmp_path / "dask-scratch-space"
+    planted.mkdir()
+    planted.chmod(0o777)
+    with dask.config.set({"temporary-directory": str(tmp_path)}), MesarchCluster():
+        assert [path for path in sys.path if path.startswith(str(planted))] == []
+
+
 def test_preempted_and_crashed_workers_return(cluster):
     cpus = cluster.agent_cpus()
     with (

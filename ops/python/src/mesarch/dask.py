@@ -7,6 +7,7 @@ import json
 import logging
 import math
 import sys
+import tempfile
 from collections.abc import Callable
 from typing import Any
 
@@ -92,7 +93,10 @@ class MesarchCluster(SpecCluster):
             "memory_limit": int(worker_mem * 2**20),
             "death_timeout": parse_timedelta(dask.config.get("distributed.comm.timeouts.connect")),
         }
+        # The scheduler imports modules from its directory. Dask's default is below a fixed name in /tmp, which any user can create.
+        self._scheduler_directory = tempfile.TemporaryDirectory(prefix="mesarch-dask-", ignore_cleanup_errors=True)
         scheduler = {
+            "local_directory": self._scheduler_directory.name,
             "protocol": "tls",
             "security": security,
             "host": host or get_ip(get_address_host(self._pool.leader)),
@@ -150,6 +154,7 @@ class MesarchCluster(SpecCluster):
         finally:
             # Dask also closes clusters when Python exits, and no thread can be started then.
             self._pool.close()
+            self._scheduler_directory.cleanup()
 
 
 class _Worker(ProcessInterface):

@@ -3,6 +3,7 @@
 //! The deployer chooses the folder whose files the stack may take: that of the first file. `.env` has the
 //! same author as the Compose files, so its `COMPOSE_FILE` cannot choose another folder.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use super::{env_file, substitute};
@@ -21,6 +22,8 @@ const OVERRIDE_FILES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
+/// The permission bits of a folder like `/tmp`, in which every user can create files: sticky and writable.
+const SHARED_FOLDER_BITS: u32 = 0o1002;
 
 /// The choices of the command line. The variables `COMPOSE_…` and Docker Compose's defaults apply to those
 /// that are empty.
@@ -51,7 +54,7 @@ pub(super) fn open(reader: &mut Reader, project: &Project) -> Option<Vec<(PathBu
     let start = files.first().map_or(project.folder.clone(), |first| folder_of(first).to_owned());
     enter(reader, &start, files.first().unwrap_or(&start))?;
     let uses_dotenv = env_files.is_empty() && !is_dotenv_disabled(reader);
-    load_variables(reader, &if uses_dotenv { Vec::from_iter(dotenv_in(&start)) } else { env_files });
+    load_variables(reader, &if uses_dotenv { Vec::from_iter(dotenv_in(reader, &start)) } else { env_files });
     let is_chosen = !files.is_empty();
     if !is_chosen {
         files = listed_files(reader, &start);
@@ -62,7 +65,7 @@ pub(super) fn open(reader: &mut Reader, project: &Project) -> Option<Vec<(PathBu
     }
     reader.path.clone_from(&files[0]);
     if uses_dotenv && reader.folder() != start {
-        let path = dotenv_in(reader.folder());
+        let path = dotenv_in(reader, reader.folder());
         let variables = read_variables(reader, path.as_slice(), Reader::read_text);
         let first = std::mem::replace(&mut reader.dotenv, variables);
         reader.dotenv.extend(first);
@@ -107,8 +110,24 @@ fn is_dotenv_disabled(reader: &Reader) -> bool {
 }
 
 /// The file `.env` of a folder. A folder with this name is usually a Python environment.
-pub(super) fn dotenv_in(folder: &Path) -> Option<PathBuf> {
-    Some(folder.join(".env")).filter(|path| path.exists() && !path.is_dir())
+pub(super) fn dotenv_in(reader: &Reader, folder: &Path) -> Option<PathBuf> {
+    let path = Some(folder.join(".env")).filter(|path| path.exists() && !path.is_dir())?;
+    check_not_planted(reader, &path, "--env-file")?;
+    Some(path)
+}
+
+/// Refuses a file that the deployer has not named, if any user could have created it.
+fn check_not_planted(reader: &Reader, file: &Path, flag: &str) -> Option<()> {
+    let mode = folder_of(file).metadata().map_or(0, |folder| folder.mode());
+    if mode & SHARED_FOLDER_BITS != SHARED_FOLDER_BITS {
+        return Some(());
+    }
+
+    let message = format!(
+        "any user could have put this file into its folder; if it is yours, name it with {flag}, or use a folder of your own"
+    );
+    reader.error(file, 0, message);
+    None
 }
 
 fn load_variables(reader: &mut Reader, files: &[PathBuf]) {
@@ -135,6 +154,7 @@ fn read_variables(
 fn default_files(reader: &Reader, start: &Path) -> Option<Vec<PathBuf>> {
     for folder in [start].into_iter().chain(reader.project.ancestors().skip(1)) {
         if let Some(file) = first_of(reader, folder, DEFAULT_FILES) {
+            check_not_planted(reader, &file, "-f")?;
             return Some([file].into_iter().chain(first_of(reader, folder, OVERRIDE_FILES)).collect());
         }
     }

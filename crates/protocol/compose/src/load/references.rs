@@ -62,7 +62,7 @@ fn load_included(item: &Field, chain: &mut Vec<PathBuf>) -> Option<Node> {
     }
     let folder = folder.unwrap_or_else(|| folder_of(first).to_owned());
     if env_files.is_empty() {
-        env_files.extend(dotenv_in(&folder));
+        env_files.extend(dotenv_in(item.reader, &folder));
     }
     let outer = &item.place.origin.variables;
     let mut variables = Variables::new();

@@ -473,3 +473,28 @@ fn the_place_of_the_checkout_does_not_name_a_volume() {
     let file = folder.read_as(Project { files: folder.paths(&["db/../compose.yml"]), ..Project::default() });
     assert_eq!(volume_name(task(&file.unwrap(), 0), "/d"), "shop_.db.rows");
 }
+
+#[test]
+fn a_file_in_a_folder_of_all_users_is_read_only_if_it_is_named() {
+    let folder = Folder::with(&[("compose.yml", "services: { web: { image: web } }"), ("below/notes", "")]);
+    let from_below = || {
+        let project = Project { folder: folder.path.join("below"), ..Project::default() };
+        mesarch_compose::read_project(&project, Deployer::default()).is_ok()
+    };
+    assert!(from_below());
+
+    std::fs::set_permissions(&folder.path, std::fs::Permissions::from_mode(0o1777)).unwrap();
+    assert!(!from_below());
+    let refusal = folder.read_as(Project::default()).unwrap_err();
+    assert!(refusal.contains("compose.yml") && refusal.contains("name it with -f"), "{refusal}");
+
+    let named = || Project { files: folder.paths(&["compose.yml"]), ..Project::default() };
+    assert!(folder.read_as(named()).is_ok());
+
+    folder.write(".env", "COMPOSE_PROJECT_NAME=other");
+    assert!(folder.read_as(named()).unwrap_err().contains("name it with --env-file"));
+    assert_eq!(
+        folder.read_as(Project { env_files: folder.paths(&[".env"]), ..named() }).unwrap().name,
+        "other"
+    );
+}

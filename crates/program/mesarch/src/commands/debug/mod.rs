@@ -6,6 +6,7 @@ mod replay;
 
 pub(super) use replay::Past;
 
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -65,6 +66,7 @@ pub(super) fn open(path: &Path, flag: &'static str) -> Result<OfflineDataDir> {
 
 /// Temporary directory for a copy of a log that cannot be read in place.
 fn scratch() -> Result<TempDir> {
-    let created = tempfile::Builder::new().prefix("mesarch-debug-").tempdir();
+    let private = std::fs::Permissions::from_mode(0o700);
+    let created = tempfile::Builder::new().prefix("mesarch-debug-").permissions(private).tempdir();
     created.context("cannot create a temporary directory for a copy of the log; $TMPDIR sets its location")
 }
