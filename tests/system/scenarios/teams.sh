@@ -219,6 +219,53 @@ case_a_consent_covers_only_the_service_that_the_administrator_has_seen() {
   prints 'o=lowerdir=/etc:/usr' "${deploy[@]}"
 }
 
+# nfs_client_root FOLDER: creates a root file system with the programs of libnfs, which need no mount.
+nfs_client_root() {
+  local clients=(/usr/bin/nfs-cat /usr/bin/nfs-cp)
+  busybox_root "$1"
+  cp /etc/services "$1/etc/"
+  { printf '%s\n' "${clients[@]}" && ldd "${clients[@]}" | grep --only-matching '[[:space:]]/[^ :]*'; } | sort --unique |
+    xargs tar -c --dereference | tar -C "$1" -x
+}
+
+# The server exports the folder `export` to agent 1, and squashes root. Like the kernel's server, it requires a source port below 1024.
+start_nfs_server() {
+  cat >ganesha.conf <<END
+NFS_CORE_PARAM { Protocols = 4; Bind_Addr = 10.0.0.1; Enable_NLM = false; Enable_RQUOTA = false; Enable_UDP = false; }
+NFSv4 { Graceless = true; RecoveryRoot = $work/recovery; Only_Numeric_Owners = true; }
+EXPORT {
+  Export_Id = 1; Path = $work/export; Pseudo = /export; Squash = root_squash; PrivilegedPort = true; SecType = sys;
+  FSAL { Name = VFS; }
+  CLIENT { Clients = 10.0.0.11; Access_Type = RW; }
+}
+END
+  spawn nfs hub ganesha.nfsd -F -L STDERR -f "$work/ganesha.conf" -p "$work/ganesha.pid"
+}
+
+case_a_container_does_not_pass_for_root_at_an_nfs_server() {
+  set_up daemon.json
+  nfs_client_root root
+  tar -c -C root . | import_image 1 box
+
+  # The server needs a file system with file handles.
+  mkdir export
+  mount -t tmpfs export export
+  install --directory --owner=999 --group=999 --mode=700 export/shop
+  echo 'all orders' | install --owner=999 --group=999 --mode=600 /dev/stdin export/shop/dump
+  start_nfs_server
+  read_dump=(nfs-cat 'nfs://10.0.0.1/export/shop/dump?version=4&uid=999&gid=999')
+
+  : The server believes root on the agent, and no ordinary user.
+  eventually prints 'all orders' at a1 "${read_dump[@]}"
+  fails_with Failed at a1 setpriv --reuid=1000 --regid=1000 --clear-groups "${read_dump[@]}"
+
+  : A container of a team reaches the server, but neither reads nor writes.
+  eventually bob run --image=box -- nc -w 5 10.0.0.1 2049 -e true
+  fails_with Failed bob run --image=box --time-limit=30s -- "${read_dump[@]}"
+  fails_with Failed bob run --image=box --time-limit=30s -- nfs-cp /etc/passwd 'nfs://10.0.0.1/export/shop/new?version=4&uid=999&gid=999'
+  [[ ! -e export/shop/new ]]
+}
+
 # large_stack NAME SCRIPT: writes a stack that needs more than half of the agent's memory.
 large_stack() {
   echo "{ name: $1, services: { box: { image: box, command: [sh, -c, '$2'], stop_grace_period: 25s,

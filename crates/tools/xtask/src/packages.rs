@@ -10,7 +10,7 @@ use crate::steps::say;
 
 /// Debian packages, each after a shell command that succeeds if the machine has the package, or its content
 /// from elsewhere.
-const PACKAGES: [(&str, &str); 16] = [
+const PACKAGES: [(&str, &str); 18] = [
     ("command -v haproxy", "haproxy"),
     ("command -v nginx", "nginx-light"),
     ("command -v openssl", "openssl"),
@@ -24,6 +24,8 @@ const PACKAGES: [(&str, &str); 16] = [
     ("command -v runc", "runc"),
     ("command -v skopeo", "skopeo"),
     ("command -v docker-registry", "docker-registry"),
+    ("ls /usr/lib/*/ganesha/libfsalvfs.so", "nfs-ganesha-vfs"),
+    ("command -v nfs-cat", "libnfs-utils"),
     ("test -x /bin/busybox && ! ldd /bin/busybox", "busybox-static"),
     ("/usr/bin/python3 -c 'import ensurepip, venv'", "python3-venv"),
     (
