@@ -21,7 +21,7 @@ use mesarch_proto::security::{
 use mesarch_security::{
     Connector, Credential, Fingerprint, Identity, JoinToken, SecurityMode, Trust, UserToken,
 };
-use mesarch_testkit::{Cluster, DEADLINE, Node, RawHttp};
+use mesarch_testkit::{Cluster, DEADLINE, FaultyHost, Node, RawHttp, wait_for};
 use prost::Message;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
@@ -65,6 +65,45 @@ async fn join_tokens() -> Result<()> {
             "only masters get the cluster key"
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_join_token_expires_while_the_cluster_is_off() -> Result<()> {
+    const OUTAGE_SECONDS: i64 = 400 * 24 * 3600;
+    const ATTEMPTS: usize = 5;
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let token: JoinToken =
+        administer(&cluster, &["join-token", "create", "agent", "--ttl=1h"]).await?.parse()?;
+
+    let host = FaultyHost::build(cluster.dir())?;
+    host.set(0, OUTAGE_SECONDS)?;
+    cluster.masters[0].terminate().await?;
+    cluster.masters[0].add_environment(host.environment());
+    cluster.masters[0].start()?;
+    cluster.wait_for_leader().await?;
+
+    let identity = Identity::in_memory(MachineRole::Agent)?;
+    for _ in 0..ATTEMPTS {
+        let request = join_request(Machine::AgentNonce(NONCE.to_vec().into()));
+        let result = timeout(DEADLINE, join::join(&identity, &token, &[], request)).await?;
+        let refusal = result.err().context("the machine has joined")?;
+        ensure!(refusal.0.contains("has expired"), "{refusal}");
+    }
+    let listed = administer(&cluster, &["join-token", "list"]).await?;
+    ensure!(!listed.contains(&token.id), "{listed}");
+
+    let address = cluster.masters[0].address.to_string();
+    let metrics = cluster.access().get(MachineRole::Master, &address, "/metrics").await?;
+    let counter = format!("mesarch_master_joins_refused_total{{reason=\"expired_token\"}} {ATTEMPTS}\n");
+    ensure!(String::from_utf8_lossy(&metrics.body).contains(&counter), "{metrics:?}");
+
+    let lines = wait_for("the refusal in the log", async || {
+        Some(cluster.masters[0].log().matches("refused a machine").count()).filter(|lines| *lines > 0)
+    })
+    .await?;
+    ensure!(lines < ATTEMPTS, "each refusal has a line in the log");
     Ok(())
 }
 

@@ -11,6 +11,11 @@ const LABELS: &[(&str, &str, &[&str])] = &[
     ),
     ("mesarch_master_agent_removals_total", "reason", &["unreachable", "operator"]),
     (
+        "mesarch_master_joins_refused_total",
+        "reason",
+        &["invalid_token", "expired_token", "used_token", "missing_token", "other"],
+    ),
+    (
         "mesarch_operator_streams_ended_total",
         "reason",
         &[

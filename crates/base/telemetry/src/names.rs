@@ -738,6 +738,13 @@ pub const FURTHER: &[Metric] = &[
         "Connections to agents closed because the masters cannot accept a message.",
     ),
     metric(
+        "mesarch_master_joins_refused_total",
+        Kind::Counter,
+        Unit::Count,
+        "Refused requests of machines to join, by reason: invalid_token, expired_token, used_token, missing_token or other.",
+    )
+    .by(&["reason"]),
+    metric(
         "mesarch_master_messages_dropped_total",
         Kind::Counter,
         Unit::Count,

@@ -82,7 +82,7 @@ fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::O
 ///
 /// Every change in how a command affects a state raises this level. Replicas of different versions therefore
 /// agree as long as the cluster stays at the lower level.
-pub const FEATURE_LEVEL_MAX: u32 = 1;
+pub const FEATURE_LEVEL_MAX: u32 = 2;
 
 /// Maximum number of processes and threads of a run's tasks. Stops fork bombs; no useful program needs as
 /// many.

@@ -1,8 +1,8 @@
 //! Writes the golden log of the current feature level to `tests/golden`, with its digests and the snapshot of
 //! the final state.
 //!
-//! Run this only for a new feature level and never to fix a failing test: the log of a released level must
-//! not change.
+//! Run this only for a feature level that no release has yet, and never to fix a failing test: the log of a
+//! released level must not change.
 
 #![expect(clippy::disallowed_methods, reason = "this tool writes files; the crate does not")]
 

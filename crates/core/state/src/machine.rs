@@ -32,6 +32,9 @@ use crate::{
 /// refused.
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 
+/// The feature level of all formats that are newer than version 0.1.
+pub(crate) const LEVEL_2: u32 = 2;
+
 /// The feature levels on which this build runs.
 ///
 /// A debug build has one level above [`FEATURE_LEVEL_MAX`], with which tests play the next version. That

@@ -81,6 +81,8 @@ pub const AGENT_REMOVALS: &str = "mesarch_master_agent_removals_total";
 pub const REMOVALS_HELD: &str = "mesarch_master_agent_removals_held";
 /// Counter: connections to agents closed because the masters cannot accept a message.
 pub const AGENTS_REFUSED: &str = "mesarch_master_agent_links_refused_total";
+/// Counter by `reason`: requests of machines to join that this master has refused.
+pub const JOINS_REFUSED: &str = "mesarch_master_joins_refused_total";
 /// Gauge by `mode` (`draining` or `down`): machines in the maintenance schedule.
 pub const MACHINES: &str = "mesarch_maintenance_machines";
 
@@ -140,6 +142,10 @@ pub(crate) fn failures_tolerated(voters: Option<u32>) {
 
 pub(crate) fn agent_removed(why: &'static str) {
     metrics::counter!(AGENT_REMOVALS, "reason" => why).increment(1);
+}
+
+pub(crate) fn join_refused(reason: &'static str) {
+    metrics::counter!(JOINS_REFUSED, "reason" => reason).increment(1);
 }
 
 pub(crate) fn subscribers_open(count: usize) {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use imbl::Vector;
 use mesarch_types::{
-    AgentId, Millis, Resource,
+    AgentId, CommandStamp, Millis, Resource, WallMillis,
     acl::Acls,
     team::{Team, unix_users_for},
 };
@@ -16,6 +16,7 @@ use mesarch_types::{
 use crate::{
     apply_context::ApplyContext,
     command::SecurityChange,
+    machine::LEVEL_2,
     model::{
         AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, JOIN_TOKENS_MAX, KeyFingerprint, NODE_IDS_MAX,
         NodeIdStatus, REMOVED_NAMES_MAX, Revocation, SECRETS_MAX, Security, StoredJoinToken, StoredSecret,
@@ -143,16 +144,22 @@ impl ApplyContext<'_> {
             SecurityChange::PruneSignIns => security.prune_sign_ins(self.at.wall),
             SecurityChange::SetAcls(acls) => security.acls = Some(acls),
             SecurityChange::CreateJoinToken { id, is_for_masters, hash, lifetime, uses } => {
-                let expires = self.at.now.saturating_add(lifetime);
-                let token =
-                    StoredJoinToken { is_for_masters, hash, expires, uses_left: uses, last_key: None };
-                security.add_join_token(id, token, self.at.now)?;
+                let expires_wall = WallMillis(self.at.wall.0.saturating_add(lifetime.0));
+                let token = StoredJoinToken {
+                    is_for_masters,
+                    hash,
+                    expires: self.at.now.saturating_add(lifetime),
+                    expires_wall: if self.state.level() >= LEVEL_2 { Some(expires_wall) } else { None },
+                    uses_left: uses,
+                    last_key: None,
+                };
+                security.add_join_token(id, token, self.at)?;
             }
             SecurityChange::RemoveJoinToken(id) => {
                 security.join_tokens.remove(&id).ok_or(SecurityError::Unknown("join token", id))?;
             }
             SecurityChange::Join { token: Some(token), key, node: Some(node), .. } => {
-                security.admit_master(node, key, token, self.at.now)?;
+                security.admit_master(node, key, token, self.at)?;
             }
             SecurityChange::Join { token, key, nonce, name, .. } => {
                 self.join(security, token, key, nonce, name)?
@@ -195,7 +202,7 @@ impl ApplyContext<'_> {
         let is_recently_restored =
             restored_at.is_some_and(|at| self.at.now < at.saturating_add(CERTIFIED_JOIN_WITHIN));
         match token {
-            Some(id) => security.use_join_token(&id, key, nonce.is_none(), self.at.now)?,
+            Some(id) => security.use_join_token(&id, key, nonce.is_none(), self.at)?,
             None if is_new && is_recently_restored => {}
             None => return Err(SecurityError::TokenNeeded),
         }
@@ -377,13 +384,13 @@ impl Security {
         &mut self,
         id: String,
         token: StoredJoinToken,
-        now: Millis,
+        at: CommandStamp,
     ) -> Result<(), SecurityError> {
         if self.authority.is_none() {
             return Err(SecurityError::NoAuthority);
         }
 
-        let expired = self.join_tokens.iter().filter(|(_, token)| token.expires <= now);
+        let expired = self.join_tokens.iter().filter(|(_, token)| token.has_expired(at.now, at.wall));
         for id in expired.map(|(id, _)| id.clone()).collect::<Vec<_>>() {
             self.join_tokens.remove(&id);
         }
@@ -397,7 +404,7 @@ impl Security {
         node: u64,
         key: KeyFingerprint,
         token: String,
-        now: Millis,
+        at: CommandStamp,
     ) -> Result<(), SecurityError> {
         if self.is_retired(node) {
             return Err(SecurityError::NodeIdRetired(node));
@@ -409,7 +416,7 @@ impl Security {
             return Ok(());
         }
 
-        self.use_join_token(&token, key, true, now)?;
+        self.use_join_token(&token, key, true, at)?;
         self.master_keys.insert(node, key);
         self.node_ids.insert(node, Arc::new(NodeIdStatus::Admitted { key, token }));
         check_count("node ids", self.node_ids.len(), NODE_IDS_MAX)
@@ -420,11 +427,11 @@ impl Security {
         id: &str,
         key: KeyFingerprint,
         is_master: bool,
-        now: Millis,
+        at: CommandStamp,
     ) -> Result<(), SecurityError> {
         let token = self.join_tokens.get_mut(id).filter(|token| token.is_for_masters == is_master);
         let token = Arc::make_mut(token.ok_or(SecurityError::InvalidToken)?);
-        if token.expires <= now {
+        if token.has_expired(at.now, at.wall) {
             return Err(SecurityError::TokenExpired);
         }
 

@@ -261,6 +261,23 @@ pub struct StoredJoinToken {
     /// The last machine that has joined. It may repeat its request if it has missed the response.
     #[cbor(n(4), with = "cbor")]
     pub last_key: Option<KeyFingerprint>,
+    /// Time of day at which the token expires. `None` for a token from feature level 1.
+    #[n(5)]
+    pub expires_wall: Option<WallMillis>,
+}
+
+impl StoredJoinToken {
+    /// Returns the time until the token expires by either clock. Cluster time stands still while the masters
+    /// are down, and the time of day can be set back.
+    pub fn time_left(&self, now: Millis, wall: WallMillis) -> Millis {
+        let by_wall = self.expires_wall.map_or(Millis::FOREVER, |end| Millis(end.0.saturating_sub(wall.0)));
+        self.expires.saturating_sub(now).min(by_wall)
+    }
+
+    /// Returns true if the token has no time left.
+    pub fn has_expired(&self, now: Millis, wall: WallMillis) -> bool {
+        self.time_left(now, wall) == Millis::ZERO
+    }
 }
 
 /// The right of a master to become a member under a node id. Only the Raft log says whether it is one.

@@ -17,12 +17,20 @@ struct Recording {
 }
 
 /// One recording for each supported level.
-const RECORDINGS: [Recording; 1] = [Recording {
-    level: 1,
-    log: include_bytes!("../golden/level-1.log"),
-    digests: include_str!("../golden/level-1.digests"),
-    snapshot: include_bytes!("../golden/level-1.snapshot"),
-}];
+const RECORDINGS: [Recording; 2] = [
+    Recording {
+        level: 1,
+        log: include_bytes!("../golden/level-1.log"),
+        digests: include_str!("../golden/level-1.digests"),
+        snapshot: include_bytes!("../golden/level-1.snapshot"),
+    },
+    Recording {
+        level: 2,
+        log: include_bytes!("../golden/level-2.log"),
+        digests: include_str!("../golden/level-2.digests"),
+        snapshot: include_bytes!("../golden/level-2.snapshot"),
+    },
+];
 
 fn next_entry(log: &mut Bytes) -> (CommandStamp, Command) {
     let index = log.get_u64_le();

@@ -18,6 +18,8 @@ use tonic::{Status, transport::Channel};
 
 use super::{ApiError, Operator, validation::invalid};
 use crate::context::ServerContext;
+use crate::metrics;
+use crate::replica::clock::wall_now;
 use crate::security::machines::{Applicant, Machine, check_join, has_joined, next_node_id, node_id_for};
 
 /// Maximum number of names in a certificate.
@@ -63,7 +65,9 @@ impl Operator<'_> {
         }
         if !has_joined(&security, machine, key) {
             let is_certified_agent = self.server.keys.has_certified(peer, MachineRole::Agent);
-            self.admit(&security, &Applicant { machine, key, token, is_certified_agent }, &names[0]).await?;
+            let applicant = Applicant { machine, key, token, is_certified_agent };
+            let admitted = self.admit(&security, &applicant, &names[0]).await;
+            admitted.inspect_err(|error| self.report_refused_join(error, &names[0]))?;
         }
 
         let role = match machine {
@@ -78,7 +82,7 @@ impl Operator<'_> {
 
     async fn admit(&self, security: &Security, applicant: &Applicant, name: &str) -> Result<(), ApiError> {
         // Check the applicant first, so that no unauthorized request reaches the log.
-        let token = check_join(security, applicant, self.server.newest().state.now())
+        let token = check_join(security, applicant, self.server.clock.now(), wall_now())
             .map_err(|error| ApiError::FailedPrecondition(OperatorError::Security(error)))?;
 
         let key = applicant.key.0;
@@ -99,6 +103,25 @@ impl Operator<'_> {
                 error @ SecurityError::NodeIdTaken(_),
             ))) => Err(ApiError::Unavailable(error.to_string())),
             result => result.map(drop),
+        }
+    }
+
+    /// Counts and logs the refusal of a machine. Strangers can cause any number, so each reason has a rate
+    /// limit in the log.
+    fn report_refused_join(&self, error: &ApiError, host: &str) {
+        let ApiError::FailedPrecondition(OperatorError::Security(error)) = error else { return };
+        let reason = match error {
+            SecurityError::InvalidToken => "invalid_token",
+            SecurityError::TokenExpired => "expired_token",
+            SecurityError::TokenUsed => "used_token",
+            SecurityError::TokenNeeded => "missing_token",
+            _ => "other",
+        };
+
+        metrics::join_refused(reason);
+        if self.server.log_throttle.admit(reason) {
+            let address = self.context.client.address;
+            tracing::warn!(%address, host, reason, "refused a machine that wants to join: {error}");
         }
     }
 

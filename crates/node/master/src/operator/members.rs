@@ -14,6 +14,7 @@ use super::{ApiError, Operator, leader};
 use crate::{
     context::ServerContext,
     leader::leadership::settled,
+    replica::clock::wall_now,
     security::{authorization::require_admin, machines::check_admitted_master},
 };
 
@@ -86,9 +87,11 @@ impl Operator<'_> {
             return Ok(());
         }
 
-        check_admitted_master(state.security(), node, key, state.now()).map_err(|error| match error {
-            SecurityError::NodeIdRetired(_) => ApiError::NotFound(error.to_string()),
-            _ => ApiError::NotAdmitted(error),
+        check_admitted_master(state.security(), node, key, state.now(), wall_now()).map_err(|error| {
+            match error {
+                SecurityError::NodeIdRetired(_) => ApiError::NotFound(error.to_string()),
+                _ => ApiError::NotAdmitted(error),
+            }
         })
     }
 

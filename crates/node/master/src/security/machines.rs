@@ -6,7 +6,7 @@ use mesarch_state::{
     model::{AgentKey, Revocation, Security},
     outcome::SecurityError,
 };
-use mesarch_types::{AgentId, Millis, NodeId};
+use mesarch_types::{AgentId, Millis, NodeId, WallMillis};
 
 /// The role and the identity that a machine claims.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +62,7 @@ pub(crate) fn check_join(
     security: &Security,
     applicant: &Applicant,
     now: Millis,
+    wall: WallMillis,
 ) -> Result<Option<String>, SecurityError> {
     let Applicant { machine, key: Fingerprint(key), token, is_certified_agent } = applicant;
     let proved = token.as_ref().and_then(|(id, secret)| {
@@ -75,7 +76,7 @@ pub(crate) fn check_join(
         }
         return Err(if token.is_some() { SecurityError::InvalidToken } else { SecurityError::TokenNeeded });
     };
-    if stored.expires <= now {
+    if stored.has_expired(now, wall) {
         return Err(SecurityError::TokenExpired);
     }
     let is_repetition = stored.last_key == Some(*key)
@@ -110,12 +111,13 @@ pub(crate) fn check_admitted_master(
     node: NodeId,
     key: Option<Fingerprint>,
     now: Millis,
+    wall: WallMillis,
 ) -> Result<(), SecurityError> {
     if security.is_retired(node.0) {
         return Err(SecurityError::NodeIdRetired(node.0));
     }
     let token = key.and_then(|key| security.join_tokens.get(security.admitting_token(node.0, &key.0)?));
-    if token.is_none_or(|token| token.expires <= now) {
+    if token.is_none_or(|token| token.has_expired(now, wall)) {
         return Err(SecurityError::InvalidToken);
     }
     Ok(())
@@ -148,12 +150,21 @@ mod tests {
     const MASTER: Machine = Machine::Master(NodeId(2));
     const NOW: Millis = Millis(999);
     const EXPIRES: Millis = Millis(1000);
+    const WALL: WallMillis = WallMillis(4999);
+    const EXPIRES_WALL: WallMillis = WallMillis(5000);
 
     /// Returns a state with the token `t`, whose secret is `s`.
     fn with_token(uses_left: u32, last_key: Option<Fingerprint>) -> Security {
         let hash = sha256(b"s");
         let last_key = last_key.map(|key| key.0);
-        let token = StoredJoinToken { is_for_masters: false, hash, expires: EXPIRES, uses_left, last_key };
+        let token = StoredJoinToken {
+            is_for_masters: false,
+            hash,
+            expires: EXPIRES,
+            expires_wall: Some(EXPIRES_WALL),
+            uses_left,
+            last_key,
+        };
         let mut security = Security::default();
         security.join_tokens.insert("t".to_owned(), Arc::new(token));
         security
@@ -181,13 +192,16 @@ mod tests {
     #[test]
     fn a_token_needs_its_id_and_its_secret_and_expires() {
         for machine in [AGENT, MASTER] {
-            let join = |token, now| check_join(&with_token(1, None), &applicant(machine, token), now);
+            let join = |token, now| check_join(&with_token(1, None), &applicant(machine, token), now, WALL);
             assert_eq!(join(Some(("t", "s")), NOW), Ok(Some("t".to_owned())));
             assert_eq!(join(Some(("t", "wrong")), NOW), Err(InvalidToken));
             assert_eq!(join(Some(("t", "")), NOW), Err(InvalidToken));
             assert_eq!(join(Some(("unknown", "s")), NOW), Err(InvalidToken));
             assert_eq!(join(None, NOW), Err(TokenNeeded));
             assert_eq!(join(Some(("t", "s")), EXPIRES), Err(TokenExpired));
+
+            let late = applicant(machine, Some(("t", "s")));
+            assert_eq!(check_join(&with_token(1, None), &late, NOW, EXPIRES_WALL), Err(TokenExpired));
         }
     }
 
@@ -205,8 +219,9 @@ mod tests {
 
     #[test]
     fn a_used_token_admits_only_a_repetition() {
-        let join =
-            |security, machine| check_join(&security, &applicant(machine, Some(("t", "s"))), NOW).map(drop);
+        let join = |security, machine| {
+            check_join(&security, &applicant(machine, Some(("t", "s"))), NOW, WALL).map(drop)
+        };
         assert_eq!(join(with_token(0, Some(KEY)), AGENT), Ok(()));
         assert_eq!(join(with_token(0, Some(OTHER_KEY)), AGENT), Err(TokenUsed));
         assert_eq!(join(with_master("t"), MASTER), Ok(()));
@@ -220,10 +235,10 @@ mod tests {
         let certified = |machine| Applicant { is_certified_agent: true, ..applicant(machine, None) };
         let restored = Security::default();
         let revoked = with_agent(Some(Revocation::Replaced));
-        assert_eq!(check_join(&restored, &certified(AGENT), NOW), Ok(None));
-        assert_eq!(check_join(&restored, &applicant(AGENT, None), NOW), Err(TokenNeeded));
-        assert_eq!(check_join(&restored, &certified(MASTER), NOW), Err(TokenNeeded));
-        assert_eq!(check_join(&revoked, &certified(AGENT), NOW), Err(TokenNeeded));
+        assert_eq!(check_join(&restored, &certified(AGENT), NOW, WALL), Ok(None));
+        assert_eq!(check_join(&restored, &applicant(AGENT, None), NOW, WALL), Err(TokenNeeded));
+        assert_eq!(check_join(&restored, &certified(MASTER), NOW, WALL), Err(TokenNeeded));
+        assert_eq!(check_join(&revoked, &certified(AGENT), NOW, WALL), Err(TokenNeeded));
     }
 
     #[test]
@@ -238,13 +253,16 @@ mod tests {
     #[test]
     fn a_master_adds_itself_only_with_its_key_and_node_id_while_its_token_is_valid() {
         let mut security = with_master("t");
-        let check =
-            |security: &Security, node, key, now| check_admitted_master(security, NodeId(node), key, now);
+        let check = |security: &Security, node, key, now| {
+            check_admitted_master(security, NodeId(node), key, now, WALL)
+        };
         assert_eq!(check(&security, 2, Some(KEY), NOW), Ok(()));
         assert_eq!(check(&security, 3, Some(KEY), NOW), Err(InvalidToken));
         assert_eq!(check(&security, 2, Some(OTHER_KEY), NOW), Err(InvalidToken));
         assert_eq!(check(&security, 2, None, NOW), Err(InvalidToken));
         assert_eq!(check(&security, 2, Some(KEY), EXPIRES), Err(InvalidToken));
+        let late = check_admitted_master(&security, NodeId(2), Some(KEY), NOW, EXPIRES_WALL);
+        assert_eq!(late, Err(InvalidToken));
         assert_eq!(check(&with_master("removed"), 2, Some(KEY), NOW), Err(InvalidToken));
         security.node_ids.insert(2, Arc::new(NodeIdStatus::Retired));
         assert_eq!(check(&security, 2, Some(KEY), NOW), Err(NodeIdRetired(2)));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mesarch_types::{AgentId, Millis, ResourceVersion, TaskState};
+use mesarch_types::{AgentId, CommandStamp, Millis, ResourceVersion, TaskState, WallMillis};
 
 use crate::{
     Command, Effect, Outcome,
@@ -104,6 +104,29 @@ fn a_gone_agent_cannot_use_its_key_or_its_token_again() {
     world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
     assert_eq!(world.state.security().agent_keys[&[1; 32]].revocation, Some(Revocation::Gone(agent)));
     assert_eq!(secure(&mut world, join(Some("t"), 1, Some(1))), Err(SecurityError::TokenUsed));
+}
+
+#[test]
+fn a_join_token_expires_by_either_clock() {
+    const HOUR: u64 = 3_600_000;
+    let mut world = secured();
+    secure(&mut world, token("hour", false, Millis(HOUR))).unwrap();
+
+    let created = world.at();
+    for (cluster_time, wall_time, has_expired) in
+        [(HOUR - 1, HOUR - 1, false), (HOUR, 0, true), (0, HOUR, true)]
+    {
+        let at = CommandStamp {
+            index: created.index + 1,
+            now: Millis(created.now.0 + cluster_time),
+            wall: WallMillis(created.wall.0 + wall_time),
+            ..created
+        };
+        let outcome = world.state.clone().apply(at, Command::Secure(join(Some("hour"), 1, Some(1)))).outcome;
+        let expected =
+            if has_expired { Outcome::Denied(SecurityError::TokenExpired.into()) } else { Outcome::Done };
+        assert_eq!(outcome, expected, "after {cluster_time} and {wall_time} ms");
+    }
 }
 
 #[test]

@@ -23,6 +23,7 @@ use super::{context, failure, status};
 use crate::{
     context::ServerContext,
     operator::{self, ApiError, MemberChange, NewUser, Operator, validation::invalid},
+    replica::clock::wall_now,
     security::{
         KeyRing,
         authorization::{Forbidden, require_admin},
@@ -72,15 +73,16 @@ impl Security for Service {
         self.operate(request, async |operator, _| {
             let security = operator.require_admin_and_get_security()?;
             let now = operator.server.clock.now();
+            let wall = wall_now();
             let needed = operator.tokens_of_joining_masters(&security);
 
             let usable = (security.join_tokens.iter()).filter(|(id, token)| {
-                token.expires > now && (token.uses_left > 0 || needed.contains(id.as_str()))
+                !token.has_expired(now, wall) && (token.uses_left > 0 || needed.contains(id.as_str()))
             });
             let tokens = usable.map(|(id, token)| list_tokens_reply::JoinToken {
                 id: id.clone(),
                 is_for_masters: token.is_for_masters,
-                expires_in_ms: token.expires.saturating_sub(now).0,
+                expires_in_ms: token.time_left(now, wall).0,
                 uses_left: token.uses_left,
             });
             Ok(ListTokensReply { tokens: tokens.collect() })
