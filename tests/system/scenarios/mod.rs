@@ -200,6 +200,7 @@ cases! {
     a_member_does_not_become_root_on_the_agent,
     a_consent_covers_only_the_service_that_the_administrator_has_seen,
     a_container_does_not_pass_for_root_at_an_nfs_server,
+    the_queue_of_a_team_at_its_limit_leaves_the_rest_to_other_teams,
     a_preempted_container_ends_in_its_grace_period_and_runs_again,
     the_containers_of_a_teams_gang_talk_across_two_agents,
     an_administrator_runs_an_image_with_its_own_user,

@@ -366,4 +366,19 @@ case_a_team_runs_an_image_that_the_engine_has_from_another_repository() {
   alice run "--image=$registry/production" true
 }
 
+case_the_queue_of_a_team_at_its_limit_leaves_the_rest_to_other_teams() {
+  add_lan 1 1
+  bootstrap start_master
+  with_join_token start_agent 1
+  add_teams
+  for team in shop blog; do mesarch team add "$team" --agent-network --limit cpus:2; done
+  await_agents 1
+
+  alice run --detach --cpus=2 --launch-timeout=1m sleep 600
+  for _ in 1 2 3 4; do alice run --detach --cpus=2 sleep 600; done
+
+  : The other team needs about 20 s for these tasks. Beside holds that keep its CPUs idle, it would need hours.
+  MESARCH_CONFIG=bob.toml timeout 2m mesarch run --tasks=40 --cpus=1 sleep 1
+}
+
 run_case "$@"

@@ -1,13 +1,13 @@
 //! Offers the holds that fit, and lets the others count as used for the rest of a plan.
 
-use mesarch_types::{DemandKind, FrameworkId, Millis, Resources, Role};
+use mesarch_types::{DemandKind, FrameworkId, Millis, Quantities, Resources, Role, Scalar};
 
 use super::{fits, take_up_to, usable};
 use crate::{
     allocation_cycle::{AgentRemainder, AllocationCycle},
     allocator::Allocator,
     index::{AgentIx, ClientIx},
-    quota::counts,
+    quota::{QuotaBounds, counts},
     resource_kinds::{Amount, FreeResources},
 };
 
@@ -166,8 +166,10 @@ impl Allocator {
             self.quotas.loosened = true;
         }
 
+        let mut unused_limit = self.limit_for_gathering(client);
         for agent_ix in self.places_of(client) {
             let gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
+            let gathered = within_limit(&size, &gathered, &mut unused_limit);
             let gathered = self.beside_guarantees(client, gathered, &booking.gathered);
             self.kinds.amounts(&gathered, &mut booking.gathered, counts);
             for (name, amount) in size.iter() {
@@ -183,6 +185,22 @@ impl Allocator {
         booking
     }
 
+    /// The most that a client's hold may gather. Resources without an entry are unlimited.
+    ///
+    /// New work cannot start beyond the limit of its role, so further room would only stay idle.
+    fn limit_for_gathering(&self, client: ClientIx) -> Quantities {
+        if self.holds.waiting[&client].demand.kind == DemandKind::Replacement {
+            return Quantities::default();
+        }
+        self.unused_limit(client)
+    }
+
+    /// The amounts that the limit of a client's role has left. Resources without an entry are unlimited.
+    pub(super) fn unused_limit(&self, client: ClientIx) -> Quantities {
+        let room = self.quotas.room(self.clients.get(client).quota);
+        QuotaBounds { headroom: Default::default(), ..room }.target(&self.kinds).unwrap_or_default()
+    }
+
     /// Takes the quota of a hold (`sign` 1), or releases it (−1).
     fn book_hold_in_quota(&mut self, booking: &HoldBooking, sign: i64) {
         let quota = self.clients.get(booking.client).quota;
@@ -195,4 +213,26 @@ impl Allocator {
             self.quotas.consume(quota, *kind, amount.wrapping_mul(sign));
         }
     }
+}
+
+/// Shrinks the room that a hold has gathered for one task of `size` to the fraction of the task that
+/// `unused_limit` covers, and charges the task to that limit.
+///
+/// The fraction applies to all resources. A task that has no quota for its CPUs must not keep memory idle.
+fn within_limit(size: &Quantities, gathered: &Resources, unused_limit: &mut Quantities) -> Resources {
+    // Reservations are a part of the role's consumption already.
+    let unreserved = gathered.filter(counts);
+    let reserved = gathered.saturating_sub(&unreserved);
+    let needed = size.saturating_sub(&reserved.quantities());
+
+    let mut covered = needed.clone();
+    for (limited, unused) in unused_limit.iter().filter(|(name, unused)| *unused < needed.get(name)) {
+        for (name, amount) in needed.iter() {
+            let part = i128::from(amount.0) * i128::from(unused.0) / i128::from(needed.get(limited).0);
+            covered.set(name.clone(), covered.get(name).min(Scalar(part as i64)));
+        }
+    }
+
+    *unused_limit = unused_limit.saturating_sub(&needed);
+    reserved.saturating_add(&unreserved.shrink_to(&covered))
 }

@@ -9,7 +9,6 @@ use crate::{
     allocator::Allocator,
     hash::mix,
     index::{AgentIx, ClientIx},
-    quota::QuotaBounds,
     role_tree::{AgentRanking, RankContext},
 };
 
@@ -154,8 +153,7 @@ impl Allocator {
     fn missing(&self, client: ClientIx, places: &[AgentIx]) -> Quantities {
         let entry = self.clients.get(client);
         let demand = &self.holds.waiting[&client].demand;
-        let limit = QuotaBounds { headroom: Default::default(), ..self.quotas.room(entry.quota) };
-        let mut missing = excess(&demand.total(), &limit.target(&self.kinds).unwrap_or_default());
+        let mut missing = excess(&demand.total(), &self.unused_limit(client));
 
         let mut rooms = BTreeMap::new();
         for &agent_ix in places {

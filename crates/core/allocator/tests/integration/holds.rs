@@ -199,6 +199,25 @@ fn a_hold_counts_in_the_limit_for_all_but_its_owner() {
 }
 
 #[test]
+fn a_hold_for_new_work_gathers_only_what_the_limit_of_its_role_has_left() {
+    for (kind, offered) in [(DemandKind::Job, "cpus:1"), (DemandKind::Replacement, "")] {
+        let mut cluster = Cluster::full();
+        cluster.world.add_agent("own", "cpus:3");
+        cluster.world.freed("stream", "batch", "own", "cpus:3");
+        cluster.world.used("running", "eng", "own", "cpus:3");
+        cluster.set_quota("eng", "", "cpus:5");
+        cluster.declare("large", "eng", Demand { kind, ..job("cpus:4") });
+        cluster.overtake_and_pass(10);
+        assert_eq!(cluster.places("large"), "young");
+
+        cluster.world.freed("stream", "batch", "young", "cpus:3");
+        let offers = cluster.world.allocator.plan(cluster.world.now, MANY);
+        let sum = Resources::sum(offers.iter().map(|offer| &offer.resources));
+        assert_eq!(sum.quantities(), q(offered), "{kind:?}");
+    }
+}
+
+#[test]
 fn a_hold_counts_in_the_share_of_its_role() {
     let mut cluster = Cluster::with_hold("eng");
     cluster.world.add_framework("colleague", &["eng"]);
@@ -391,10 +410,11 @@ fn only_the_hold_of_a_replacement_gets_lost_quota() {
     cluster.set_quota("eng", "", "cpus:4");
     cluster.world.allocator.keep_lost_quota(vec![("eng".into(), q("cpus:4"))], cluster.world.now);
     cluster.free("young", "cpus:4");
-    cluster.world.expect(&[]);
+    cluster.world.expect(&[("stream", "batch", "young", "cpus:4")]);
 
     cluster.declare("web", "eng", Demand { kind: DemandKind::Replacement, ..job("cpus:4") });
     cluster.review();
+    cluster.free("young", "cpus:4");
     cluster.world.expect(&[("web", "eng", "young", "cpus:4")]);
 }
 
