@@ -2,7 +2,7 @@
 //! table or as one JSON object.
 //!
 //! Start reading at `report.rs`, then at the benchmark of interest, which has its own file. Except in
-//! `agent`, `sharing`, `worker-loss` and a part of `stacks`, the agents are simulated (`sim_agent.rs`): they
+//! `agent`, `sharing` and a part of `stacks`, the agents are simulated (`sim_agent.rs`): they
 //! use the real protocol over TCP but run no processes. In `failover` and `scale` they follow the leader as
 //! real agents do. `allocate` (without `--masters`) and `delay-scheduling` need no cluster, because they call
 //! the allocator directly.
@@ -17,16 +17,15 @@
 mod agent;
 mod allocate;
 mod calls;
-mod churn;
 mod cluster;
 mod commands;
 mod commit_latency;
-mod decline;
 mod delay_scheduling;
 mod failover;
 mod footprint;
 mod http1;
 mod idle;
+mod idle_frameworks;
 mod launch;
 mod metrics;
 mod populate;
@@ -37,13 +36,11 @@ mod security;
 mod sharing;
 mod sim_agent;
 mod stacks;
-mod worker_loss;
 
 use std::process::ExitCode;
 
 use anyhow::bail;
 use clap::{Parser, Subcommand};
-use mesarch_testkit::lab::network;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{cluster::Logs, report::Report};
@@ -84,18 +81,11 @@ enum Bench {
     Failover(failover::Args),
     /// Same as `failover`, but reports the time until all agents have returned with their tasks.
     Reattach(failover::Args),
-    /// Measures power losses of a real agent: the time until the counts of a service are true, and until the
-    /// replacement serves. Needs root rights and /bin/busybox.
-    WorkerLoss(worker_loss::Args),
     /// Measures memory and disk use of a full cluster, and the restart of one master, a new master and all
     /// masters.
     Scale(scale::Args),
-    /// Measures whether memory and disk use stay constant while the tasks of a whole day run within minutes.
-    Churn(churn::Args),
     /// Measures the CPU use of an idle leader, with all masters running and with one dead follower.
     Idle(idle::Args),
-    /// Measures the CPU use of the leader while frameworks decline all offers.
-    Decline(decline::Args),
     /// Measures reads of a full cluster's state, and their effect on the leader.
     Read(read::Args),
     /// Measures `status`, `describe` and completion in a full cluster, and the load of `--watch`.
@@ -118,13 +108,8 @@ enum Bench {
 
 fn main() -> anyhow::Result<ExitCode> {
     let cli = Cli::parse();
-    match &cli.bench {
-        Bench::Failover(args) | Bench::Reattach(args) => args.settle_in()?,
-        Bench::WorkerLoss(_) => {
-            network::enter()?;
-            network::create_bridged(worker_loss::NODES)?;
-        }
-        _ => {}
+    if let Bench::Failover(args) | Bench::Reattach(args) = &cli.bench {
+        args.settle_in()?;
     }
     run(cli)
 }
@@ -163,11 +148,8 @@ impl Bench {
             Self::Lifecycle(args) => launch::run("lifecycle", args, logs).await,
             Self::Failover(args) => failover::run("failover", args, logs).await,
             Self::Reattach(args) => failover::run("reattach", args, logs).await,
-            Self::WorkerLoss(args) => worker_loss::run(args, logs).await,
             Self::Scale(args) => scale::run(args, logs).await,
-            Self::Churn(args) => churn::run(args, logs).await,
             Self::Idle(args) => idle::run(args, logs).await,
-            Self::Decline(args) => decline::run(args, logs).await,
             Self::Read(args) => read::run(args, logs).await,
             Self::Commands(args) => commands::run(args, logs).await,
             Self::Calls(args) => calls::run(args, logs).await,

@@ -159,11 +159,6 @@ impl Progress {
         self.killing.fetch_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok()
     }
 
-    /// Number of finished tasks.
-    pub(crate) fn finished(&self) -> usize {
-        self.finished.load(Ordering::Relaxed)
-    }
-
     fn sum(&self) -> (usize, usize) {
         (self.running.load(Ordering::Relaxed), self.finished.load(Ordering::Relaxed))
     }
@@ -205,30 +200,6 @@ pub(crate) async fn launch(
     let mut frameworks = subscribe(masters, shares, progress).await?;
     wait(shape, progress, &mut frameworks).await?;
     Ok(frameworks)
-}
-
-/// Launches `tasks` short tasks, and returns after all have finished.
-///
-/// # Errors
-/// Same as [`fill`].
-pub(crate) async fn churn(
-    masters: &[String],
-    tasks: usize,
-    frameworks: usize,
-    progress: &Arc<Progress>,
-) -> anyhow::Result<()> {
-    let frameworks = frameworks.max(1);
-    let shape = Shape { agents: 0, running: 0, completed: tasks, frameworks };
-    let shares = (0..frameworks).map(|number| Share {
-        running: 0,
-        done: share(tasks, frameworks, number),
-        per_offer: PER_OFFER_OF_CHURN,
-        next: 0,
-        seen_updates: HashSet::new(),
-        outlives_leaders: false,
-    });
-    let mut subscribed = subscribe(masters, shares, progress).await?;
-    wait(shape, progress, &mut subscribed).await
 }
 
 /// Starts frameworks that constantly launch short tasks, also after a change of leader.

@@ -6,7 +6,7 @@ use anyhow::bail;
 
 use crate::{
     cluster::{Cluster, Logs},
-    decline::IdleFrameworks,
+    idle_frameworks::IdleFrameworks,
     metrics,
     report::Report,
 };
