@@ -1,13 +1,12 @@
 //! The agent's description for the masters, and the detection of the machine's resources.
 
 use std::{
-    fs,
     net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket},
     path::Path,
 };
 
 use bytes::Bytes;
-use mesarch_containers::gpu_count;
+use mesarch_containers::{gpu_count, mount_table};
 use mesarch_forwarder::machine::own_ip;
 use mesarch_mesos_api::convert::{ResourceForm, attributes_to_v1, resources_to_v1};
 use mesarch_proto::mesos::v1::{
@@ -124,7 +123,7 @@ fn found_at(options: &Options, listening: SocketAddr) -> Result<(String, SocketA
 /// The configured resources. Those that the operator does not name are detected.
 fn resources(options: &Options) -> Result<Resources, InvalidOptions> {
     let given = options.parse_resources()?;
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
+    let mounts = mount_table::read().unwrap_or_default();
     let work_dir = std::path::absolute(&options.work_dir).unwrap_or_else(|_| options.work_dir.clone());
     if let Some(reason) = given.iter().find_map(|disk| refusal_of_mount(&work_dir, disk, &given, &mounts)) {
         return Err(InvalidOptions::Resources(reason));

@@ -31,7 +31,10 @@ use rustix::{io::Errno, param::clock_ticks_per_second};
 
 pub use self::memory::{MemoryWatch, memory_exceeded};
 pub(crate) use self::{docker::DOCKER_SLICE, fetching::begin_fetching};
-use super::usage::Usage;
+use super::{
+    mount_table::{self, MountEntry},
+    usage::Usage,
+};
 
 /// Variable with the group that a new process enters. It is removed before the framework's program starts.
 pub(crate) const CGROUP: &str = "MESARCH_CGROUP";
@@ -180,7 +183,7 @@ impl Limits {
 impl Cgroup {
     /// Creates the group for all runs of this machine.
     fn root() -> io::Result<Self> {
-        let hierarchies = Self(hierarchies(&fs::read_to_string("/proc/self/mounts")?)?);
+        let hierarchies = Self(hierarchies(&mount_table::read()?)?);
         hierarchies.pass_on()?;
         let root = hierarchies.child(ROOT);
         root.create_for_children()?;
@@ -208,7 +211,7 @@ impl Cgroup {
 
     /// The group of a process that another program has placed there, such as a Docker Engine.
     pub(crate) fn of_process(pid: i32) -> Option<Self> {
-        let dirs = hierarchies(&fs::read_to_string("/proc/self/mounts").ok()?).ok()?;
+        let dirs = hierarchies(&mount_table::read().ok()?).ok()?;
         let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         // Each line is `number:controllers:path`. In version 1, a mount point has the name of its
         // controllers.
@@ -446,24 +449,19 @@ fn with_children(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns the mount points of the controllers. That of version 2 comes last.
-fn hierarchies(mounts: &str) -> io::Result<Vec<PathBuf>> {
-    let mounts = || mounts.lines().map(|line| line.split(' ').collect::<Vec<_>>());
-    let of_kind = |kind: &'static str| {
-        mounts().filter_map(move |fields| match fields[..] {
-            [_, dir, found, options, ..] if found == kind => Some((PathBuf::from(dir), options.to_owned())),
-            _ => None,
-        })
-    };
-    let has = |options: &str, controller: &str| options.split(',').any(|option| option == controller);
-    let first = |controller: &&str| of_kind("cgroup").find(|(_, options)| has(options, controller));
-    let mut dirs: Vec<PathBuf> = CONTROLLERS_V1.iter().filter_map(first).map(|(dir, _)| dir).collect();
+fn hierarchies(mounts: &[MountEntry]) -> io::Result<Vec<PathBuf>> {
+    let of_kind = |kind: &'static str| mounts.iter().filter(move |mount| mount.file_system == kind);
+    let first = |controller: &&str| of_kind("cgroup").find(|mount| mount.has_option(controller));
+
+    let mut dirs: Vec<_> = CONTROLLERS_V1.iter().filter_map(first).map(|mount| mount.path.clone()).collect();
     if dirs.len() == CONTROLLERS_V1.len() {
         // Two controllers may share a mount point.
         dirs.dedup();
-        dirs.extend(of_kind("cgroup2").find(|(_, options)| has(options, "rw")).map(|(dir, _)| dir));
+        dirs.extend(of_kind("cgroup2").find(|mount| mount.has_option("rw")).map(|mount| mount.path.clone()));
         return Ok(dirs);
     }
-    let unified = of_kind("cgroup2").map(|(dir, _)| dir).find(|dir| {
+
+    let unified = of_kind("cgroup2").map(|mount| mount.path.clone()).find(|dir| {
         let present = fs::read_to_string(dir.join("cgroup.controllers")).unwrap_or_default();
         CONTROLLERS.iter().all(|controller| present.split_whitespace().any(|word| word == *controller))
     });
@@ -503,6 +501,7 @@ mod tests {
 
     #[test]
     fn controllers_are_found_in_the_list_of_mounts() {
+        let hierarchies = |table: &str| hierarchies(&mount_table::parse(table));
         let joined = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\n\
             cgroup /sys/fs/cgroup/cpu,cpuacct cgroup rw,cpu,cpuacct 0 0\n\
             cgroup /sys/fs/cgroup/memory cgroup rw,memory 0 0\n\

@@ -46,6 +46,7 @@ pub mod environment;
 pub mod files;
 pub mod inherited;
 pub mod launcher;
+pub mod mount_table;
 pub mod nested;
 pub mod oom_score;
 pub mod process;

@@ -19,6 +19,7 @@ use std::{
 
 use mesarch_containers::{
     files::delete_tree,
+    mount_table::MountEntry,
     volume_paths::{VOLUMES, container_path, is_inside, locate, path, root},
 };
 use mesarch_proto::mesos::v1;
@@ -35,8 +36,7 @@ use crate::work_dir::disk_thread::without_files;
 /// background.
 const WIPED: &str = ".going";
 
-/// Reason why a configured disk of type MOUNT cannot be used, if any. `all` contains the disk, and `mounts`
-/// is the content of `/proc/self/mountinfo`.
+/// Reason why a configured disk of type MOUNT cannot be used, if any. `all` contains the disk.
 ///
 /// A volume on such a disk is the whole file system, and everything in it is deleted with the volume. If the
 /// disk is not mounted, this would be a directory of another file system. The disk itself is not accessed,
@@ -45,15 +45,13 @@ pub(crate) fn refusal_of_mount(
     work_dir: &Path,
     disk: &Resource,
     all: &Resources,
-    mounts: &str,
+    mounts: &[MountEntry],
 ) -> Option<String> {
     let root_of = |disk: &Disk| root(work_dir, disk.source, &disk.info);
     let disk = disk.disk.as_ref().filter(|disk| disk.source == DiskSource::Mount)?;
     let root: PathBuf = root_of(disk)?.components().collect();
 
-    let escaped = root.to_str()?.replace('\\', "\\134").replace(' ', "\\040").replace('\t', "\\011");
-    let is_mounted = mounts.lines().any(|line| line.split(' ').nth(4) == Some(&escaped));
-    if !is_mounted {
+    if !mounts.iter().any(|mount| mount.path == root) {
         return Some(format!("{} is not a mount point; mount the disk first", root.display()));
     }
 
@@ -318,9 +316,9 @@ mod tests {
 
     #[test]
     fn whole_disks_must_be_mounted_and_must_not_contain_other_data_of_the_agent() {
-        let mounts = ["/", "/usr", "/mnt/my\\040disk"]
-            .map(|path| format!("36 35 98:0 / {path} rw - ext4 /dev/a rw\n"))
-            .concat();
+        let mounts =
+            ["/", "/usr", "/mnt/my\\040disk"].map(|path| format!("/dev/a {path} ext4 rw 0 0\n")).concat();
+        let mounts = mesarch_containers::mount_table::parse(&mounts);
         let dir = tempfile::tempdir().unwrap();
         let work_dir = dir.path().join("agent");
         std::os::unix::fs::symlink("/usr/lib", &work_dir).unwrap();

@@ -5,9 +5,10 @@
 //! the engine lets systemd create the groups. Then the containers have a slice of their own, and
 //! [`RunGroups::balance`] sets its part of the CPU time.
 
-use std::{fs, io, os::unix::fs::MetadataExt, path::PathBuf};
+use std::{fs, io, os::unix::fs::MetadataExt};
 
 use super::{Cgroup, Limits, ROOT, RunGroups, TASKS};
+use crate::mount_table;
 
 /// Slice for the groups of Docker containers, if the Docker Engine lets systemd create them.
 pub(crate) const DOCKER_SLICE: &str = "mesarch.slice";
@@ -58,13 +59,11 @@ impl Cgroup {
     /// The groups of this run in all hierarchies. A Docker Engine creates them for its container, and does
     /// not remove them.
     pub(crate) fn in_all_hierarchies(&self) -> Self {
-        let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-        let root = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
-            [_, dir, "cgroup" | "cgroup2", ..] => Some(PathBuf::from(dir).join(ROOT)),
-            _ => None,
-        };
+        let mut mounts = mount_table::read().unwrap_or_default();
+        mounts.retain(|mount| matches!(mount.file_system.as_str(), "cgroup" | "cgroup2"));
+
         let name = self.0.first().and_then(|dir| dir.file_name()).unwrap_or_default();
-        let others = mounts.lines().filter_map(root).map(|root| root.join(name));
+        let others = mounts.iter().map(|mount| mount.path.join(ROOT).join(name));
         Self(self.0.iter().cloned().chain(others).collect())
     }
 

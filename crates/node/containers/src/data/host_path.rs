@@ -8,7 +8,7 @@ use std::{
 };
 
 use super::source::LOST_AND_FOUND;
-use crate::{Settings, files::delete_tree};
+use crate::{Settings, files::delete_tree, mount_table};
 
 /// Directories without which the machine does not work. A stack may mount them, but they are never deleted as
 /// its data.
@@ -93,12 +93,7 @@ pub(super) fn delete(path: &Path) -> io::Result<()> {
 
 /// All mount points. Device numbers would not reveal a bind mount from the same file system.
 fn mount_points() -> io::Result<Vec<PathBuf>> {
-    const ESCAPES: [(&str, &str); 4] = [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")];
-    let table = fs::read("/proc/self/mounts")?;
-    let table = String::from_utf8_lossy(&table);
-    let unescape =
-        |path: &str| ESCAPES.iter().fold(path.to_owned(), |path, &(code, letter)| path.replace(code, letter));
-    Ok(table.lines().filter_map(|line| line.split(' ').nth(1)).map(unescape).map(PathBuf::from).collect())
+    Ok(mount_table::read()?.into_iter().map(|mount| mount.path).collect())
 }
 
 #[cfg(test)]
