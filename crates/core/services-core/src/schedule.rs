@@ -1,12 +1,11 @@
 //! Cron expressions in a time zone. As in Vixie cron, a fixed time in a skipped hour is due after the gap,
 //! and one in a repeated hour is due once.
 
-use chrono::{DateTime, Datelike, TimeZone};
-use chrono_tz::Tz;
 use croner::{
     Cron,
     parser::{CronParser, FixedTimeRule, Seconds, Year},
 };
+use jiff::{Timestamp, ZonedDateTime, civil, tz::TimeZone};
 use mesarch_state::model::stack::ServiceSpec;
 use mesarch_types::WallMillis;
 
@@ -15,7 +14,7 @@ const EXPRESSION_BYTES_MAX: usize = 256;
 
 pub(crate) struct Schedule {
     cron: Cron,
-    zone: Tz,
+    zone: TimeZone,
 }
 
 /// Returns the first scheduled time of a job after `after`, also as a text in the job's time zone. `None`
@@ -33,7 +32,7 @@ impl Schedule {
 
     /// The error begins with the name of the field.
     pub(crate) fn parse(expression: &str, zone: &str) -> Result<Self, String> {
-        let zone = zone.parse().map_err(|_| {
+        let zone = TimeZone::get(zone).ok().filter(|zone| !zone.is_unknown()).ok_or_else(|| {
             format!("x-mesarch.time_zone: {zone:.64} is no IANA time zone such as Europe/Berlin")
         })?;
         if expression.len() > EXPRESSION_BYTES_MAX || !expression.is_ascii() {
@@ -50,16 +49,12 @@ impl Schedule {
     }
 
     /// Returns true if a time is due in four years with a leap day. A search that finds nothing goes on until
-    /// croner's last year, and would take seconds from today. The first years to check are therefore shortly
+    /// croner's last year, and would take seconds from today. The years to check are therefore shortly
     /// before that one.
     pub(crate) fn recurs(&self) -> bool {
-        /// From this year on, chrono-tz has no daylight saving time, and so no skipped hours.
-        const END_OF_ZONE_RULES: i32 = 2100;
-        [croner::YEAR_UPPER_LIMIT, END_OF_ZONE_RULES].into_iter().all(|end| {
-            let start = self.zone.with_ymd_and_hms(end - 4, 1, 1, 12, 0, 0).earliest();
-            let next = start.and_then(|start| self.cron.find_next_occurrence(&start, true).ok());
-            next.is_some_and(|next| next.year() < end)
-        })
+        let end = croner::YEAR_UPPER_LIMIT as i16;
+        let Ok(start) = civil::date(end - 4, 1, 1).to_zoned_datetime(self.zone.clone()) else { return false };
+        self.cron.find_next_occurrence(&start, true).is_ok_and(|next| next.year() < end)
     }
 
     pub(crate) fn next_after(&self, time: WallMillis) -> Option<WallMillis> {
@@ -73,14 +68,15 @@ impl Schedule {
     }
 
     pub(crate) fn format(&self, time: WallMillis) -> String {
-        self.local(time).map(|local| local.format("%Y-%m-%d %H:%M %Z").to_string()).unwrap_or_default()
+        self.local(time).map(|local| local.strftime("%Y-%m-%d %H:%M %Z").to_string()).unwrap_or_default()
     }
 
-    fn local(&self, time: WallMillis) -> Option<DateTime<Tz>> {
-        self.zone.timestamp_opt(i64::try_from(time.0 / 1000).ok()?, 0).single()
+    fn local(&self, time: WallMillis) -> Option<ZonedDateTime> {
+        let timestamp = Timestamp::from_second(i64::try_from(time.0 / 1000).ok()?).ok()?;
+        Some(timestamp.to_zoned_datetime(self.zone.clone()))
     }
 }
 
-fn wall(time: &DateTime<Tz>) -> Option<WallMillis> {
-    u64::try_from(time.timestamp_millis()).ok().map(WallMillis)
+fn wall(time: &ZonedDateTime) -> Option<WallMillis> {
+    u64::try_from(time.timestamp().as_millisecond()).ok().map(WallMillis)
 }

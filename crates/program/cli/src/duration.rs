@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 use mesarch_types::duration::{self, InvalidDuration, UnitStyle};
 
 /// Duration of a flag, in whole milliseconds and at most 100 years.
@@ -62,12 +62,12 @@ impl FromStr for FutureTime {
 
 /// `direction` is the sign with which a duration is added to the current time.
 fn parse_time(text: &str, direction: f64) -> Result<f64, &'static str> {
-    let (time, offset) = match (text.parse::<Span>(), DateTime::parse_from_rfc3339(text)) {
-        (Ok(span), _) => (Utc::now(), span.0.as_secs_f64() * direction),
-        (_, Ok(time)) => (time.to_utc(), 0.0),
+    let (time, offset) = match (text.parse::<Span>(), text.parse::<Timestamp>()) {
+        (Ok(span), _) => (Timestamp::now(), span.0.as_secs_f64() * direction),
+        (_, Ok(time)) => (time, 0.0),
         _ => return Err("expected a duration such as 10m, or a time such as 2026-01-31T22:00:00Z"),
     };
-    Ok(time.timestamp_millis() as f64 / 1000.0 + offset)
+    Ok(time.as_millisecond() as f64 / 1000.0 + offset)
 }
 
 #[cfg(test)]

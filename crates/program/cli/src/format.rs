@@ -2,24 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use chrono::{DateTime, SecondsFormat, Utc};
+use jiff::Timestamp;
 use mesarch_types::duration::{UnitStyle, format_rounded};
 
 /// The current time in seconds since 1970, as Mesos represents times.
 pub(super) fn now() -> f64 {
-    Utc::now().timestamp_millis() as f64 / 1000.0
+    Timestamp::now().as_millisecond() as f64 / 1000.0
 }
 
 /// Formats milliseconds since 1970 as `2026-01-31T23:59:59.123Z`.
 pub fn utc(ms: u64) -> String {
-    let time = i64::try_from(ms).ok().and_then(DateTime::from_timestamp_millis);
-    time.map_or_else(|| "-".to_owned(), |time| time.to_rfc3339_opts(SecondsFormat::Millis, true))
+    let time = i64::try_from(ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    time.map_or_else(|| "-".to_owned(), |time| format!("{time:.3}"))
 }
 
 /// Formats seconds since 1970 as `2026-01-31T23:59:59Z`.
 pub(super) fn utc_seconds(seconds: f64) -> String {
-    let time = DateTime::from_timestamp(seconds as i64, 0);
-    time.map_or_else(|| "-".to_owned(), |time| time.to_rfc3339_opts(SecondsFormat::Secs, true))
+    let time = Timestamp::from_second(seconds as i64).ok();
+    time.map_or_else(|| "-".to_owned(), |time| time.to_string())
 }
 
 /// Formats a duration in one unit, such as `90s`, `5m` or `3d`. A negative duration is `0s`, because clocks

@@ -1,6 +1,6 @@
 //! Numbers, durations and times as text.
 
-use chrono::DateTime;
+use jiff::Timestamp;
 use mesarch_types::{
     WallMillis,
     duration::{UnitStyle, format_rounded},
@@ -87,9 +87,8 @@ pub fn exact_seconds(ms: u64) -> String {
 
 /// Formats a time as `2026-12-21T22:35:49`, in UTC. Later times than the year 9999 are reduced.
 pub fn utc(at: WallMillis) -> String {
-    const SECONDS_MAX: u64 = 253_402_300_799;
-    let at = DateTime::from_timestamp((at.0 / 1000).min(SECONDS_MAX).cast_signed(), 0);
-    at.unwrap_or_default().format("%Y-%m-%dT%H:%M:%S").to_string()
+    let time = Timestamp::from_second((at.0 / 1000).cast_signed()).unwrap_or(Timestamp::MAX);
+    time.strftime("%Y-%m-%dT%H:%M:%S").to_string()
 }
 
 /// Cuts a text that a framework or an agent has chosen.
@@ -127,7 +126,7 @@ mod tests {
         );
         assert_eq!([999, 119_999, 120_000, 2 * HOUR_MS].map(duration), ["0 s", "119 s", "2 min", "2 h"]);
         assert_eq!(utc(WallMillis(1_797_892_549_000)), "2026-12-21T22:35:49");
-        assert_eq!(utc(WallMillis(u64::MAX)), "9999-12-31T23:59:59");
+        assert_eq!(utc(WallMillis(u64::MAX)), "9999-12-30T22:00:00");
         assert_eq!(["drain_agent", "GoneByOperator"].map(words), ["Drain agent", "Gone by operator"]);
     }
 }

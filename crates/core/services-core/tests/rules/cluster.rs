@@ -28,7 +28,7 @@ use serde_json::{Value, json};
 pub(crate) const SHOP: &str = "shop";
 
 pub(crate) fn time(text: &str) -> WallMillis {
-    WallMillis(chrono::DateTime::parse_from_rfc3339(text).unwrap().timestamp_millis() as u64)
+    WallMillis(text.parse::<jiff::Timestamp>().unwrap().as_millisecond() as u64)
 }
 
 pub(crate) fn status_with(report: InstanceReport, healthy: Option<bool>) -> TaskStatus {

@@ -5,7 +5,7 @@ use std::{
     fmt::Display,
 };
 
-use chrono::DateTime;
+use jiff::Timestamp;
 use mesarch_proto::{
     cluster::{KillTasksRequest, TaskLaunch},
     stack::ChangeRequest,
@@ -240,7 +240,7 @@ fn nanoseconds(text: &str) -> Result<i64, &'static str> {
 
 /// Parses a time such as `2030-01-31T22:00:00Z` to nanoseconds since 1970.
 fn instant(text: &str) -> Option<i64> {
-    DateTime::parse_from_rfc3339(text).ok()?.timestamp_nanos_opt()
+    text.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()
 }
 
 /// Parses `number=host:raftport/clientport`.

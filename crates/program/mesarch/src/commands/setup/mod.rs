@@ -213,7 +213,7 @@ async fn set_up(machine: &Machine, request: &Request) -> Result<()> {
 
     let mut signals = StopSignals::new()?;
     let mut hangups = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
-    let began = chrono::Utc::now();
+    let began = jiff::Timestamp::now();
     let started = tokio::select! {
         started = start(machine, &plan) => started,
         _ = signals.next() => Err(anyhow!("interrupted")),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use chrono::{DateTime, Utc};
+use jiff::Timestamp;
 use mesarch_security::MachineRole;
 
 /// The unit that runs a role. Formats as its name.
@@ -53,14 +53,14 @@ impl Unit {
     }
 
     /// Returns the last lines of the log, or nothing if the journal cannot be read.
-    pub(super) fn log_since(&self, time: DateTime<Utc>) -> String {
+    pub(super) fn log_since(&self, time: Timestamp) -> String {
         // The journal may not have stored the last line of the process yet.
         let _ = Command::new("journalctl").arg("--sync").output();
 
         let output = Command::new("journalctl")
             .args(["--quiet", "--output=cat", "--lines=10"])
             .arg(format!("--unit={self}"))
-            .arg(format!("--since=@{}", time.timestamp()))
+            .arg(format!("--since=@{}", time.as_second()))
             .output();
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use chrono::{NaiveDateTime, Utc};
+use jiff::{Timestamp, fmt::strtime::BrokenDownTime};
 use mesarch_types::ClusterId;
 
 /// Beginning of the name of a backup. The alphabetical order is that of the times.
@@ -28,7 +28,7 @@ pub(super) struct Origin {
 
 /// The path for a backup that is saved now.
 pub(super) fn new_path(directory: &Path, origin: Origin) -> PathBuf {
-    directory.join(format!("{}{}", Utc::now().format(NAME), suffix(origin)))
+    directory.join(format!("{}{}", Timestamp::now().strftime(NAME), suffix(origin)))
 }
 
 fn suffix(Origin { cluster, incarnation }: Origin) -> String {
@@ -70,8 +70,9 @@ fn files(directory: &Path, is_wanted: impl Fn(&str) -> bool) -> Result<Vec<PathB
     let entries = fs::read_dir(directory)
         .with_context(|| format!("cannot list the directory {}", directory.display()))?;
     let matching = entries.flatten().filter(|entry| {
-        NaiveDateTime::parse_and_remainder(&entry.file_name().to_string_lossy(), NAME)
-            .is_ok_and(|(_, rest)| is_wanted(rest))
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let Ok((time, length)) = BrokenDownTime::parse_prefix(NAME, &name) else { return false };
+        time.to_datetime().is_ok() && name.get(length..).is_some_and(&is_wanted)
     });
     Ok(matching.map(|entry| entry.path()).collect())
 }
