@@ -1,22 +1,22 @@
 //! Starts counters and histograms at 0. Prometheus does not see the increase with which a series appears.
 
-use crate::names::{FURTHER, Kind, METRICS};
+use crate::names::{self, FURTHER, Kind, METRICS};
 
 /// Counters of masters, each with its label and the values of that label.
 const LABELS: &[(&str, &str, &[&str])] = &[
     (
-        "mesarch_master_agent_attach_total",
+        names::MASTER_AGENT_ATTACH,
         "how",
         &["registered", "digest", "inventory_differed", "inventory_wanted", "inventory_unknown"],
     ),
-    ("mesarch_master_agent_removals_total", "reason", &["unreachable", "operator"]),
+    (names::MASTER_AGENT_REMOVALS, "reason", &["unreachable", "operator"]),
     (
-        "mesarch_master_joins_refused_total",
+        names::MASTER_JOINS_REFUSED,
         "reason",
         &["invalid_token", "expired_token", "used_token", "missing_token", "other"],
     ),
     (
-        "mesarch_operator_streams_ended_total",
+        names::OPERATOR_STREAMS_ENDED,
         "reason",
         &[
             "gone",
@@ -28,13 +28,9 @@ const LABELS: &[(&str, &str, &[&str])] = &[
             "this master stops",
         ],
     ),
+    (names::RAFT_HANDOVERS, "trouble", &["slow", "stalled", "cut_off", "lacks_resources", "misplaced"]),
     (
-        "mesarch_raft_handovers_total",
-        "trouble",
-        &["slow", "stalled", "cut_off", "lacks_resources", "misplaced"],
-    ),
-    (
-        "mesarch_zookeeper_refusals_total",
+        names::ZOOKEEPER_REFUSALS,
         "reason",
         &["write", "limit", "no_leader", "client_ahead", "malformed", "timeout"],
     ),
@@ -42,16 +38,16 @@ const LABELS: &[(&str, &str, &[&str])] = &[
 
 /// Prefixes of the metrics that their writers start, because only they know the labels or the first value.
 const STARTED_BY_WRITER: &[&str] = &[
-    "mesarch_agent_task_outcomes_total",
-    "mesarch_agent_tasks_cpu_seconds_total",
+    names::AGENT_TASK_OUTCOMES,
+    names::AGENT_TASKS_CPU_SECONDS,
     "mesarch_http_",
     "mesarch_network_",
     "mesarch_raft_peer_",
     "mesarch_role_",
-    "mesarch_scheduler_calls_total",
-    "mesarch_state_digest_checks_total",
-    "mesarch_task_failures_total",
-    "mesarch_task_outcomes_total",
+    names::SCHEDULER_CALLS,
+    names::STATE_DIGEST_CHECKS,
+    names::TASK_FAILURES,
+    names::TASK_OUTCOMES,
     "process_",
 ];
 

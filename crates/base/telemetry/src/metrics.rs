@@ -113,7 +113,7 @@ pub fn detached() -> Result<Exporter, InstallError> {
 fn builder() -> Result<PrometheusBuilder, BuildError> {
     PrometheusBuilder::new()
         .set_buckets_for_metric(
-            Matcher::Full("mesarch_master_leaderless_seconds".to_owned()),
+            Matcher::Full(names::MASTER_LEADERLESS_SECONDS.to_owned()),
             &LEADERLESS_BUCKETS,
         )?
         .set_buckets_for_metric(Matcher::Suffix("_seconds".to_owned()), &SECONDS_BUCKETS)?

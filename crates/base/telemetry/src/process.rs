@@ -25,7 +25,8 @@ pub(crate) fn record() {
 
 /// Renders the CPU time. The recorder cannot hold it, because its counters are integers.
 pub(crate) fn render_cpu_time() -> String {
-    let names::Metric { name, help, .. } = names::CPU_SECONDS;
+    let name = names::CPU_SECONDS;
+    let help = names::METRICS.iter().find(|metric| metric.name == name).map_or("", |metric| metric.help);
     let time = clock_gettime(ClockId::ProcessCPUTime);
     format!("# HELP {name} {help}\n# TYPE {name} counter\n{name} {}.{:09}\n\n", time.tv_sec, time.tv_nsec)
 }
@@ -54,7 +55,7 @@ mod tests {
 
     #[test]
     fn cpu_time_has_fractions_of_a_second() {
-        let seconds = || value(&render_cpu_time(), names::CPU_SECONDS.name);
+        let seconds = || value(&render_cpu_time(), names::CPU_SECONDS);
         let before = seconds();
         let step = std::iter::repeat_with(|| seconds() - before).find(|step| *step > 0.0).unwrap();
         assert!(step.fract() > 0.0, "{step}");

@@ -43,7 +43,6 @@ mod resource_flag;
 mod transport;
 mod work_dir;
 
-pub mod metrics;
 pub mod options;
 
 pub use agent::{Agent, RunError, StartError};

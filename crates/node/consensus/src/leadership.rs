@@ -3,6 +3,7 @@
 
 use mesarch_storage::types::StoredMembership;
 use mesarch_storage::{Fatal, NodeInfo, Types};
+use mesarch_telemetry::names;
 use mesarch_types::NodeId;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
@@ -13,7 +14,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::election::Election;
 use crate::election::state::{ElectionState, RaftView};
-use crate::metrics::{IS_LEADER, LEADER_CHANGES, TERM};
 use crate::status::Members;
 
 /// The current term and its leader.
@@ -125,11 +125,11 @@ fn publish(leadership: &watch::Sender<RaftLeadership>, now: RaftLeadership) {
         if current.leader != now.leader
             && let Some((leader, addresses)) = &now.leader
         {
-            metrics::counter!(LEADER_CHANGES).increment(1);
+            metrics::counter!(names::RAFT_LEADER_CHANGES).increment(1);
             tracing::info!(term = now.term, %leader, address = %addresses.client, is_self = now.is_self, "the leader changed");
         }
-        metrics::gauge!(TERM).set(now.term as f64);
-        metrics::gauge!(IS_LEADER).set(f64::from(u8::from(now.is_self)));
+        metrics::gauge!(names::RAFT_TERM).set(now.term as f64);
+        metrics::gauge!(names::RAFT_IS_LEADER).set(f64::from(u8::from(now.is_self)));
         *current = now;
         true
     });

@@ -11,6 +11,7 @@ use std::time::Duration;
 use mesarch_consensus_core::reachability::{BlockedPath, failures_tolerated};
 use mesarch_consensus_core::replication_progress::{LogGrowth, MemberProgress};
 use mesarch_storage::NodeInfo;
+use mesarch_telemetry::names;
 use mesarch_types::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -19,10 +20,7 @@ use tokio_util::sync::CancellationToken;
 use crate::backpressure::ApplyLagThrottle;
 use crate::control::RaftControl;
 use crate::erased::DynProposals;
-use crate::metrics::{
-    self, COMMANDS_OPEN, MEMBER_HEALTHY, MEMBER_LAG, MEMBER_SNAPSHOT, MEMBER_SNAPSHOT_SENT, MEMBER_STABLE,
-    MEMBERS, NEAREST_BEHIND,
-};
+use crate::metrics;
 use crate::options::Timing;
 use crate::status::{Members, Role, SnapshotProgress, Status};
 
@@ -384,8 +382,8 @@ pub(crate) async fn watch_members(
         }
         show(&status, &health, &mut shown);
         let behind = throttle.behind(|node| status.members.voters.contains_key(&NodeId(node)));
-        ::metrics::gauge!(NEAREST_BEHIND).set(behind.as_secs_f64());
-        ::metrics::gauge!(COMMANDS_OPEN).set(proposals.open() as f64);
+        ::metrics::gauge!(names::RAFT_NEAREST_VOTER_BEHIND_SECONDS).set(behind.as_secs_f64());
+        ::metrics::gauge!(names::RAFT_COMMANDS_OPEN).set(proposals.open() as f64);
         joint_since = match joint_since {
             _ if status.role != Role::Leader || !control.is_joint() => None,
             since => since.or_else(|| Some(Instant::now())),
@@ -403,8 +401,8 @@ pub(crate) async fn watch_members(
 fn show(status: &Status, health: &BTreeMap<NodeId, Health>, shown: &mut BTreeSet<NodeId>) {
     let voters = status.members.voters.len();
     let learners = status.members.learners.len();
-    ::metrics::gauge!(MEMBERS, "kind" => "voter").set(voters as f64);
-    ::metrics::gauge!(MEMBERS, "kind" => "learner").set(learners as f64);
+    ::metrics::gauge!(names::RAFT_MEMBERS, "kind" => "voter").set(voters as f64);
+    ::metrics::gauge!(names::RAFT_MEMBERS, "kind" => "learner").set(learners as f64);
     shown.extend(health.keys());
     for node in shown.iter() {
         for (name, value) in gauges(health.get(node)) {
@@ -419,11 +417,11 @@ fn show(status: &Status, health: &BTreeMap<NodeId, Health>, shown: &mut BTreeSet
 fn gauges(health: Option<&Health>) -> [(&'static str, f64); 5] {
     let snapshot = health.and_then(|it| it.snapshot);
     let known = [
-        (MEMBER_HEALTHY, health.map(|it| f64::from(u8::from(it.healthy)))),
-        (MEMBER_STABLE, health.map(|it| it.for_ms as f64 / 1e3)),
-        (MEMBER_LAG, health.and_then(|it| it.lag).map(|lag| lag as f64)),
-        (MEMBER_SNAPSHOT_SENT, snapshot.map(|it| it.sent as f64)),
-        (MEMBER_SNAPSHOT, snapshot.map(|it| it.bytes as f64)),
+        (names::RAFT_MEMBER_HEALTHY, health.map(|it| f64::from(u8::from(it.healthy)))),
+        (names::RAFT_MEMBER_STABLE_SECONDS, health.map(|it| it.for_ms as f64 / 1e3)),
+        (names::RAFT_MEMBER_LAG_ENTRIES, health.and_then(|it| it.lag).map(|lag| lag as f64)),
+        (names::RAFT_MEMBER_SNAPSHOT_SENT_BYTES, snapshot.map(|it| it.sent as f64)),
+        (names::RAFT_MEMBER_SNAPSHOT_BYTES, snapshot.map(|it| it.bytes as f64)),
     ];
     known.map(|(name, value)| (name, value.unwrap_or(f64::NAN)))
 }

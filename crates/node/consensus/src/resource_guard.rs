@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mesarch_telemetry::host::Descriptors;
+use mesarch_telemetry::names;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::run_blocking;
 use crate::free_memory::free_memory;
-use crate::metrics::FULL;
 use crate::options::Reserve;
 
 /// Interval between two checks.
@@ -71,7 +71,7 @@ pub(crate) async fn watch_resources(
     full: watch::Sender<Option<ResourceExhausted>>,
     stop: CancellationToken,
 ) {
-    metrics::gauge!(FULL).set(0.0);
+    metrics::gauge!(names::RAFT_FULL).set(0.0);
     let mut ticks = tokio::time::interval(INTERVAL);
     loop {
         tokio::select! {
@@ -110,7 +110,7 @@ fn publish(full: &watch::Sender<Option<ResourceExhausted>>, found: Option<Resour
     full.send_if_modified(|current| {
         let changed = current.as_ref().map(|full| full.what) != found.as_ref().map(|full| full.what);
         if changed {
-            metrics::gauge!(FULL).set(f64::from(u8::from(found.is_some())));
+            metrics::gauge!(names::RAFT_FULL).set(f64::from(u8::from(found.is_some())));
             match &found {
                 Some(full) => tracing::error!(%full, "rejecting proposals"),
                 None => tracing::info!("accepting proposals again"),

@@ -1,21 +1,7 @@
-//! Names and handles of the storage metrics.
+//! Handles of the storage metrics.
 
+use mesarch_telemetry::names;
 use metrics::{Counter, Gauge, Histogram};
-
-/// Histogram: duration of a sync of the log, in seconds.
-pub const SYNC_SECONDS: &str = "mesarch_raft_log_sync_seconds";
-/// Histogram: number of entries per sync.
-pub const SYNC_ENTRIES: &str = "mesarch_raft_log_sync_entries";
-/// Counter: bytes of entries appended to the log.
-pub const APPENDED_BYTES: &str = "mesarch_raft_log_appended_bytes_total";
-/// Gauge: size of all entries in the log, in bytes.
-pub const LOG_BYTES: &str = "mesarch_raft_log_bytes";
-/// Gauge: number of entries in the log.
-pub const LOG_ENTRIES: &str = "mesarch_raft_log_entries";
-/// Histogram: time to write a snapshot file, in seconds.
-pub const SNAPSHOT_SECONDS: &str = "mesarch_raft_snapshot_write_seconds";
-/// Gauge: size of the newest snapshot file, in bytes.
-pub const SNAPSHOT_BYTES: &str = "mesarch_raft_snapshot_bytes";
 
 /// Metric handles of the storage thread.
 pub(crate) struct LogMetrics {
@@ -27,9 +13,9 @@ pub(crate) struct LogMetrics {
 impl LogMetrics {
     pub(crate) fn new() -> Self {
         Self {
-            sync_seconds: metrics::histogram!(SYNC_SECONDS),
-            sync_entries: metrics::histogram!(SYNC_ENTRIES),
-            appended_bytes: metrics::counter!(APPENDED_BYTES),
+            sync_seconds: metrics::histogram!(names::RAFT_LOG_SYNC_SECONDS),
+            sync_entries: metrics::histogram!(names::RAFT_LOG_SYNC_ENTRIES),
+            appended_bytes: metrics::counter!(names::RAFT_LOG_APPENDED_BYTES),
         }
     }
 }
@@ -42,6 +28,9 @@ pub(crate) struct LogGauges {
 
 impl LogGauges {
     pub(crate) fn new() -> Self {
-        Self { bytes: metrics::gauge!(LOG_BYTES), entries: metrics::gauge!(LOG_ENTRIES) }
+        Self {
+            bytes: metrics::gauge!(names::RAFT_LOG_BYTES),
+            entries: metrics::gauge!(names::RAFT_LOG_ENTRIES),
+        }
     }
 }

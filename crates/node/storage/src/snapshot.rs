@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
+use mesarch_telemetry::names;
 use mesarch_types::with_causes;
 use parking_lot::Mutex;
 use zstd::zstd_safe::{CCtx, CParameter};
@@ -20,7 +21,6 @@ use zstd::zstd_safe::{CCtx, CParameter};
 use crate::DiskError;
 use crate::codec::{from_bytes, to_bytes};
 use crate::disk::{cannot, create_dir, sync_dir};
-use crate::metrics::{SNAPSHOT_BYTES, SNAPSHOT_SECONDS};
 use crate::types::SnapshotMeta;
 
 const MAGIC: [u8; 8] = *b"MSRHSNAP";
@@ -199,7 +199,8 @@ impl SnapshotStore {
         let mut read_error = None;
         let newest =
             names.iter().rev().find_map(|path| open_or_log(path, &mut read_error).transpose()).transpose()?;
-        metrics::gauge!(SNAPSHOT_BYTES).set(newest.as_ref().map_or(0.0, |newest| newest.bytes() as f64));
+        metrics::gauge!(names::RAFT_SNAPSHOT_BYTES)
+            .set(newest.as_ref().map_or(0.0, |newest| newest.bytes() as f64));
         let kept = Mutex::new(RetainedSnapshots { newest, former: None });
         let store = Store {
             folder: folder.to_path_buf(),
@@ -237,7 +238,7 @@ impl SnapshotStore {
             let _ = fs::remove_file(&path);
         })?;
         let adopted = self.adopt(&file)?;
-        metrics::histogram!(SNAPSHOT_SECONDS).record(started.elapsed());
+        metrics::histogram!(names::RAFT_SNAPSHOT_WRITE_SECONDS).record(started.elapsed());
         Ok(adopted)
     }
 
@@ -299,7 +300,7 @@ impl RetainedSnapshots {
     fn take(&mut self, placed: &SnapshotFile) {
         let last = |snapshot: &SnapshotFile| snapshot.meta().last_log_id;
         if self.newest.as_ref().is_none_or(|newest| last(newest) < last(placed)) {
-            metrics::gauge!(SNAPSHOT_BYTES).set(placed.bytes() as f64);
+            metrics::gauge!(names::RAFT_SNAPSHOT_BYTES).set(placed.bytes() as f64);
             self.former = self.newest.replace(placed.clone());
         }
     }

@@ -57,7 +57,6 @@ pub use connection_timeouts::{ConnectionTimeouts, RequestGuard};
 pub use content_encoding::ContentEncoding;
 pub use cross_origin::{CrossOriginPolicy, is_same_name};
 pub use limits::{Limits, connection_capacity, raise_open_files};
-pub use metrics::{ANONYMOUS_REQUESTS, BODY_BYTES, CONNECTIONS, CONNECTIONS_REFUSED, REQUESTS_REFUSED};
 pub use options::{InvalidPort, PortOptions, TUNING};
 pub use request_context::{Consistency, RequestContext};
 pub use request_stream::RequestStream;

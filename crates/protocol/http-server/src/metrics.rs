@@ -1,23 +1,10 @@
 //! Metrics of the HTTP server.
 
 use http::Response;
+use mesarch_telemetry::names;
 use tonic::{Code, Status};
 
 use crate::grpc::{LEADER, NO_LEADER};
-
-/// Gauge: number of open connections.
-pub const CONNECTIONS: &str = "mesarch_http_connections";
-/// Counter: connections that were rejected because the connection limit was reached or no file descriptor was
-/// left.
-pub const CONNECTIONS_REFUSED: &str = "mesarch_http_connections_refused_total";
-/// Counter, by `reason`: requests that were rejected before their handler ran.
-pub const REQUESTS_REFUSED: &str = "mesarch_http_requests_refused_total";
-/// Counter, by `result`: responses to HTTP requests and gRPC calls.
-const RESPONSES: &str = "mesarch_http_responses_total";
-/// Counter: requests without credentials that were accepted because security is optional.
-pub const ANONYMOUS_REQUESTS: &str = "mesarch_http_anonymous_requests_total";
-/// Gauge: memory of large request bodies that are being received or processed, in bytes.
-pub const BODY_BYTES: &str = "mesarch_http_body_bytes";
 
 /// Reason for rejecting a request before its handler runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,22 +97,22 @@ impl ResponseClass {
     fn counter(self) -> metrics::Counter {
         // Literal labels need no allocation.
         match self {
-            Self::Ok => metrics::counter!(RESPONSES, "result" => "ok"),
-            Self::Redirect => metrics::counter!(RESPONSES, "result" => "redirect"),
-            Self::ClientError => metrics::counter!(RESPONSES, "result" => "client_error"),
-            Self::ServerError => metrics::counter!(RESPONSES, "result" => "server_error"),
+            Self::Ok => metrics::counter!(names::HTTP_RESPONSES, "result" => "ok"),
+            Self::Redirect => metrics::counter!(names::HTTP_RESPONSES, "result" => "redirect"),
+            Self::ClientError => metrics::counter!(names::HTTP_RESPONSES, "result" => "client_error"),
+            Self::ServerError => metrics::counter!(names::HTTP_RESPONSES, "result" => "server_error"),
         }
     }
 }
 
 /// Registers all metrics with the value 0. An alert on a missing metric would never fire.
 pub(crate) fn begin() {
-    metrics::counter!(ANONYMOUS_REQUESTS).increment(0);
-    metrics::gauge!(CONNECTIONS).set(0.0);
-    metrics::gauge!(BODY_BYTES).set(0.0);
-    metrics::counter!(CONNECTIONS_REFUSED).increment(0);
+    metrics::counter!(names::HTTP_ANONYMOUS_REQUESTS).increment(0);
+    metrics::gauge!(names::HTTP_CONNECTIONS).set(0.0);
+    metrics::gauge!(names::HTTP_BODY_BYTES).set(0.0);
+    metrics::counter!(names::HTTP_CONNECTIONS_REFUSED).increment(0);
     for reason in RejectReason::ALL {
-        metrics::counter!(REQUESTS_REFUSED, "reason" => reason.label()).increment(0);
+        metrics::counter!(names::HTTP_REQUESTS_REFUSED, "reason" => reason.label()).increment(0);
     }
     for class in ResponseClass::ALL {
         class.counter().increment(0);
@@ -137,27 +124,27 @@ pub(crate) fn responded<B>(response: &Response<B>) {
 }
 
 pub(crate) fn refused(reason: RejectReason) {
-    metrics::counter!(REQUESTS_REFUSED, "reason" => reason.label()).increment(1);
+    metrics::counter!(names::HTTP_REQUESTS_REFUSED, "reason" => reason.label()).increment(1);
 }
 
 pub(crate) fn anonymous_request() {
-    metrics::counter!(ANONYMOUS_REQUESTS).increment(1);
+    metrics::counter!(names::HTTP_ANONYMOUS_REQUESTS).increment(1);
 }
 
 pub(crate) fn connection_opened() {
-    metrics::gauge!(CONNECTIONS).increment(1.0);
+    metrics::gauge!(names::HTTP_CONNECTIONS).increment(1.0);
 }
 
 pub(crate) fn connection_closed() {
-    metrics::gauge!(CONNECTIONS).decrement(1.0);
+    metrics::gauge!(names::HTTP_CONNECTIONS).decrement(1.0);
 }
 
 pub(crate) fn connection_refused() {
-    metrics::counter!(CONNECTIONS_REFUSED).increment(1);
+    metrics::counter!(names::HTTP_CONNECTIONS_REFUSED).increment(1);
 }
 
 pub(crate) fn body_bytes() -> metrics::Gauge {
-    metrics::gauge!(BODY_BYTES)
+    metrics::gauge!(names::HTTP_BODY_BYTES)
 }
 
 #[cfg(test)]

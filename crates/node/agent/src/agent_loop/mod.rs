@@ -15,6 +15,7 @@ use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, Shu
 use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
 use mesarch_proto::link::{FromAgent, from_agent};
+use mesarch_telemetry::names;
 use mesarch_types::AgentCondition;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -26,7 +27,6 @@ use crate::{
         resource_use::DiskUse, streams::Streams,
     },
     link::link_codec::{self, LinkEncoder},
-    metrics,
     model::{
         conditions::SharedConditions,
         executor_call_counts::Calls,
@@ -147,7 +147,7 @@ impl AgentLoop {
     pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, LoopEnd> {
         // An alert on a missing counter would not notice the first failure.
         for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
-            ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => state.name()).increment(0);
+            metrics::counter!(names::AGENT_TASK_OUTCOMES, "state" => state.name()).increment(0);
         }
 
         self.progress.begin();
@@ -396,12 +396,12 @@ impl AgentLoop {
     fn note_outcome(&mut self, record: &Record) {
         let Record::Update(key, update) = record else { return };
         if update.state.is_terminal() {
-            ::metrics::counter!(metrics::TASK_OUTCOMES, "state" => update.state.name()).increment(1);
+            metrics::counter!(names::AGENT_TASK_OUTCOMES, "state" => update.state.name()).increment(1);
         }
 
         if let Some(why) = launch_failure(update) {
             self.launch_failures += 1;
-            ::metrics::counter!(metrics::LAUNCH_FAILURES).increment(1);
+            metrics::counter!(names::AGENT_LAUNCH_FAILURES).increment(1);
             tracing::warn!(framework = %key.framework, task = %key.task, why, "cannot start a task");
         } else if let mesarch_agent_core::Body::Agent {
             reason: Some(mesarch_types::Reason::ExecutorTerminated),
@@ -422,7 +422,7 @@ impl AgentLoop {
                 Output::Volumes { made, gone } => self.align_volumes(&made, &gone),
                 Output::StartExecutor(mut start) => {
                     self.reveal_secrets(&mut start);
-                    ::metrics::counter!(metrics::LAUNCHES).increment(1);
+                    metrics::counter!(names::AGENT_LAUNCHES).increment(1);
                     if let Some(agent) = self.core.id() {
                         let limits = self.limits(&start.run).unwrap_or_default();
                         self.add_to_packet_rules(&start.run);
@@ -452,7 +452,7 @@ impl AgentLoop {
 
     fn queue(&self, messages: &mut Vec<from_agent::Kind>, message: ToMaster) {
         if matches!(message, ToMaster::Update { .. }) {
-            ::metrics::counter!(metrics::UPDATES_SENT).increment(1);
+            metrics::counter!(names::AGENT_UPDATES_SENT).increment(1);
         }
         link_codec::add_message(messages, self.encoder.message(message));
     }
@@ -497,7 +497,7 @@ impl AgentLoop {
     fn measure(&mut self) {
         let attached = self.core.attached();
         if attached && let Some(since) = self.detached.take() {
-            ::metrics::histogram!(metrics::ATTACH_SECONDS).record(since.elapsed().as_secs_f64());
+            metrics::histogram!(names::AGENT_ATTACH_SECONDS).record(since.elapsed().as_secs_f64());
             tracing::info!(agent = self.core.id().map(tracing::field::display), "attached to the leader");
             self.encoder.process.has_moved = false;
             self.origin.store();
@@ -508,9 +508,9 @@ impl AgentLoop {
         }
 
         self.attachment.send_if_modified(|known| std::mem::replace(known, attached) != attached);
-        ::metrics::gauge!(metrics::ATTACHED).set(f64::from(u8::from(attached)));
-        ::metrics::gauge!(metrics::EXECUTORS).set(self.core.durable().runs.len() as f64);
-        ::metrics::gauge!(metrics::TASKS).set(self.core.durable().tasks.len() as f64);
+        metrics::gauge!(names::AGENT_ATTACHED).set(f64::from(u8::from(attached)));
+        metrics::gauge!(names::AGENT_EXECUTORS).set(self.core.durable().runs.len() as f64);
+        metrics::gauge!(names::AGENT_TASKS).set(self.core.durable().tasks.len() as f64);
     }
 }
 

@@ -8,14 +8,12 @@ use std::{
 };
 
 use mesarch_agent_core::{ExecutorEvent, Output, Record};
+use mesarch_telemetry::names;
 
 use super::{AgentLoop, LoopEnd, PendingOutput};
-use crate::{
-    metrics,
-    work_dir::{
-        checkpoint::{Checkpoint, CheckpointError},
-        sandbox::{delete_meta, run_meta},
-    },
+use crate::work_dir::{
+    checkpoint::{Checkpoint, CheckpointError},
+    sandbox::{delete_meta, run_meta},
 };
 
 /// Pause before the next attempt to write to a full disk.
@@ -87,7 +85,7 @@ impl AgentLoop {
             });
             deleted.await.map_err(|_| LoopEnd::Broken)?;
         }
-        ::metrics::histogram!(metrics::CHECKPOINT_SECONDS).record(began.elapsed().as_secs_f64());
+        metrics::histogram!(names::AGENT_CHECKPOINT_SECONDS).record(began.elapsed().as_secs_f64());
 
         // Publish a new agent id, now that it is stored.
         if self.encoder.renderer.agent.as_ref() != self.core.id() {

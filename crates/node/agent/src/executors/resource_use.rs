@@ -7,12 +7,12 @@ use mesarch_agent_core::{Input, Run};
 use mesarch_containers::files::bytes_below;
 use mesarch_executor::Limitation;
 use mesarch_mesos_api::convert::resources_from_v1;
+use mesarch_telemetry::names;
 use mesarch_types::ContainerId;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    metrics::{TASKS_CPU_SECONDS, TASKS_DISK_BYTES, TASKS_MEMORY_BYTES},
     model::{requests::Request, snapshot::AgentSnapshot},
     work_dir::sandbox::SandboxPaths,
 };
@@ -48,10 +48,10 @@ impl DiskUse {
             let measured = tokio::task::spawn_blocking(move || measure(&state)).await.unwrap_or_default();
             let used: BTreeMap<_, _> =
                 measured.iter().map(|(run, used, _)| (run.container.clone(), *used)).collect();
-            metrics::gauge!(TASKS_DISK_BYTES).set(used.values().sum::<u64>() as f64);
+            metrics::gauge!(names::AGENT_TASKS_DISK_BYTES).set(used.values().sum::<u64>() as f64);
             if let Some(all) = groups.and_then(|groups| groups.usage()) {
-                metrics::gauge!(TASKS_MEMORY_BYTES).set(all.working_set_bytes as f64);
-                metrics::counter!(TASKS_CPU_SECONDS).absolute((all.user + all.system).as_secs());
+                metrics::gauge!(names::AGENT_TASKS_MEMORY_BYTES).set(all.working_set_bytes as f64);
+                metrics::counter!(names::AGENT_TASKS_CPU_SECONDS).absolute((all.user + all.system).as_secs());
             }
             *self.0.lock() = used;
 

@@ -32,6 +32,7 @@ use mesarch_proto::link::{
 };
 use mesarch_security::Connector;
 use mesarch_telemetry::TrafficChannel;
+use mesarch_telemetry::names;
 use mesarch_types::herd::herd_delay;
 use tokio::{
     sync::{Notify, watch},
@@ -42,8 +43,6 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 use tower::ServiceExt;
-
-use crate::metrics::{MASTER_FAILURES, MASTER_ROUND_TRIP};
 
 /// First and longest pause between attempts to reach a master that is down.
 ///
@@ -285,7 +284,7 @@ async fn follow_for_ever(
     let mut backoff = Backoff::up_to(RECONNECT_PAUSES.1);
     let connector =
         connector.map_response(|stream| TokioIo::new(TrafficChannel::Link.meter(stream.into_inner())));
-    let failures = metrics::counter!(MASTER_FAILURES);
+    let failures = metrics::counter!(names::AGENT_MASTER_FAILURES);
 
     loop {
         let watched = async {
@@ -376,7 +375,7 @@ async fn check_in(channel: Channel, agents: &AtomicUsize) -> Infallible {
         let reply = client.check_in(request).await;
         if let Ok(reply) = &reply {
             agents.store(reply.get_ref().agents as usize, Relaxed);
-            metrics::histogram!(MASTER_ROUND_TRIP).record(sent.elapsed());
+            metrics::histogram!(names::AGENT_MASTER_ROUND_TRIP_SECONDS).record(sent.elapsed());
         }
         sleep(reply.map_or(CHECK_IN_RETRY, |reply| Duration::from_millis(reply.get_ref().next_ms))).await;
     }

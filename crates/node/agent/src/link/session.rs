@@ -17,6 +17,7 @@ use mesarch_mesos_api::link::{InvalidField, decode_fence, decode_key};
 use mesarch_proto::link::{
     Attached, DataUse, FromAgent, Pong, ToAgent, agent_link_client::AgentLinkClient, from_agent, to_agent,
 };
+use mesarch_telemetry::names;
 use mesarch_types::{AgentCondition, AgentConditions};
 use tokio::{
     sync::{mpsc, oneshot},
@@ -153,7 +154,7 @@ impl Session {
         let mut client = AgentLinkClient::new(leader.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        metrics::counter!(crate::metrics::LINKS).increment(1);
+        metrics::counter!(names::AGENT_LINKS).increment(1);
         let outgoing = outgoing(receiver, self.validator.work_dir.as_path().into());
         let opening = async {
             let mut stream = client.connect(outgoing).await?.into_inner();

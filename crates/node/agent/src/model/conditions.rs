@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mesarch_telemetry::names;
 use mesarch_types::{AgentCondition, AgentConditions};
 use parking_lot::Mutex;
 
@@ -18,7 +19,7 @@ impl SharedConditions {
     pub(crate) fn set(&self, condition: AgentCondition, cause: Option<&str>) {
         let applies = cause.is_some();
         let name = condition.name();
-        metrics::gauge!(crate::metrics::CONDITION, "condition" => name).set(f64::from(u8::from(applies)));
+        metrics::gauge!(names::AGENT_CONDITION, "condition" => name).set(f64::from(u8::from(applies)));
         let mut conditions = self.0.lock();
         if conditions.contains(condition) == applies {
             return;

@@ -7,10 +7,11 @@ use mesarch_agent_core::{Input, Run};
 use mesarch_http_server::ByteBudget;
 use mesarch_mesos_api::ContentType;
 use mesarch_proto::{link::FromAgent, mesos::v1::executor::Call};
+use mesarch_telemetry::names;
 use mesarch_types::{ContainerId, TaskKey};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::{metrics, model::snapshot::AgentSnapshot};
+use crate::model::snapshot::AgentSnapshot;
 
 /// Maximum number of queued requests. Further senders wait for a free slot.
 pub(crate) const REQUESTS_MAX: usize = 1024;
@@ -24,7 +25,7 @@ pub(crate) const LINK_MESSAGES_BYTES_MAX: usize = 64 << 20;
 pub(crate) fn admit_message(budget: &ByteBudget, message: Bytes) -> Option<Bytes> {
     let admitted = budget.charge(message);
     if admitted.is_none() {
-        ::metrics::counter!(metrics::MESSAGES_DROPPED).increment(1);
+        metrics::counter!(names::AGENT_MESSAGES_DROPPED).increment(1);
     }
     admitted
 }

@@ -8,6 +8,7 @@ use futures::stream::FuturesUnordered;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::types::vote;
 use mesarch_storage::{Log, Types};
+use mesarch_telemetry::names;
 use mesarch_types::NodeId;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
@@ -17,7 +18,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::peers::is_quorum;
 use super::{Election, update};
-use crate::metrics::CRASH_ELECTIONS;
 use crate::network::client::Dialer;
 use crate::state_machine::Raft;
 
@@ -130,7 +130,7 @@ impl Campaign {
         let has_leader_crashed = state.crashed_term().is_some();
         drop(state);
 
-        metrics::counter!(CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
+        metrics::counter!(names::RAFT_CRASH_ELECTIONS).increment(u64::from(has_leader_crashed));
         tracing::info!(term, has_leader_crashed, round_ms = round.as_millis(), "starting an election");
     }
 }

@@ -18,6 +18,7 @@ use mesarch_consensus_core::reachability::{self, BlockedPath};
 use mesarch_consensus_core::replication_progress::StallTimer;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::Types;
+use mesarch_telemetry::names;
 use mesarch_types::NodeId;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
@@ -29,7 +30,6 @@ use super::state::Handover;
 use super::{Election, aligned_ticks};
 use crate::control::RaftControl;
 use crate::membership_health::may_take_over;
-use crate::metrics::HANDOVERS;
 use crate::network::APPEND_RATE;
 use crate::resource_guard::ResourceExhausted;
 
@@ -349,7 +349,7 @@ impl Supervisor {
         let result = if has_ended { Ok(()) } else { transferred };
         match result {
             Ok(()) => {
-                metrics::counter!(HANDOVERS, "trouble" => trouble.label()).increment(1);
+                metrics::counter!(names::RAFT_HANDOVERS, "trouble" => trouble.label()).increment(1);
                 tracing::warn!(node = %to, "transferred the leadership, because {trouble}");
             }
             Err(error) => {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures::future::{self, BoxFuture, FutureExt};
 use futures::{StreamExt, stream};
 use mesarch_storage::NodeInfo;
+use mesarch_telemetry::names;
 use mesarch_types::NodeId;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, Interval, sleep};
 
 use super::state::{ElectionState, Heartbeat};
 use super::{Election, aligned_ticks, crash_detector, record_heartbeat};
-use crate::metrics::{PEER_FAILURES, PEER_ROUND_TRIP};
 use crate::network::client::{CallError, Dialer};
 use crate::status::Members;
 
@@ -72,7 +72,7 @@ impl Heartbeats {
     async fn keep_stream(&self, node: NodeId, info: &NodeInfo) {
         let began = Instant::now();
         let mut warned_for = None;
-        let failures = metrics::counter!(PEER_FAILURES, "node" => node.to_string());
+        let failures = metrics::counter!(names::RAFT_PEER_FAILURES, "node" => node.to_string());
         loop {
             let Err(error) = self.exchange(node, info).await;
             failures.increment(1);
@@ -95,7 +95,7 @@ impl Heartbeats {
             self.heartbeats().take_while(move |_| future::ready(sent.try_send(Instant::now()).is_ok()));
         let mut answers = std::pin::pin!(self.dialer.peer(node, info).heartbeats(heartbeats).await?);
 
-        let round_trip = metrics::histogram!(PEER_ROUND_TRIP, "node" => node.to_string());
+        let round_trip = metrics::histogram!(names::RAFT_PEER_ROUND_TRIP_SECONDS, "node" => node.to_string());
         let receive = async {
             loop {
                 let answer = answers.next().await.ok_or(CallError::Ended)??;

@@ -163,11 +163,11 @@ fn gauges_report_the_known_health_of_a_member() {
     };
     let told: Vec<_> = gauges(Some(&health)).into_iter().filter(|(_, value)| !value.is_nan()).collect();
     let expect = [
-        (MEMBER_HEALTHY, 0.0),
-        (MEMBER_STABLE, 1.5),
-        (MEMBER_LAG, 7.0),
-        (MEMBER_SNAPSHOT_SENT, 3.0),
-        (MEMBER_SNAPSHOT, 9.0),
+        (names::RAFT_MEMBER_HEALTHY, 0.0),
+        (names::RAFT_MEMBER_STABLE_SECONDS, 1.5),
+        (names::RAFT_MEMBER_LAG_ENTRIES, 7.0),
+        (names::RAFT_MEMBER_SNAPSHOT_SENT_BYTES, 3.0),
+        (names::RAFT_MEMBER_SNAPSHOT_BYTES, 9.0),
     ];
     assert_eq!(told, expect);
     assert!(gauges(None).iter().all(|(_, value)| value.is_nan()));

@@ -19,6 +19,7 @@ use mesarch_proto::raft as pb;
 use mesarch_storage::restore::TERMS_SKIPPED;
 use mesarch_storage::types::LogId;
 use mesarch_storage::{DataDir, DiskId, Identity};
+use mesarch_telemetry::names;
 use mesarch_types::{ClusterId, NodeId};
 use parking_lot::Mutex;
 use prost::Message;
@@ -28,7 +29,6 @@ use tonic::{Request, Status};
 
 use super::convert::{log_id_of, to_log_id};
 use crate::blocking::run_blocking;
-use crate::metrics::REFUSED_PEERS;
 
 const KEY: &str = "mesarch-raft-bin";
 
@@ -282,7 +282,7 @@ impl PeerVerifier {
 
     /// Counts a refusal, and logs it unless the same one was logged recently.
     fn record_refusal(&self, refusal: &Refusal) {
-        metrics::counter!(REFUSED_PEERS).increment(1);
+        metrics::counter!(names::RAFT_REFUSED_PEERS).increment(1);
 
         let text = refusal.to_string();
         let now = Instant::now();

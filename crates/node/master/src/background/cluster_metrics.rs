@@ -16,6 +16,7 @@ use mesarch_cluster_view::{
 };
 use mesarch_proto::cluster::{QueueEntry, problem::Code, queue_entry::Cause};
 use mesarch_state::State;
+use mesarch_telemetry::names;
 use mesarch_types::{Quantities, TaskState, acl::Permissions};
 use metrics::gauge;
 use strum::VariantArray;
@@ -94,9 +95,9 @@ pub(super) fn label(name: &str) -> String {
 fn record_resources(view: &View) {
     let totals = view.totals();
     for (metric, amounts) in [
-        ("mesarch_cluster_capacity", totals.capacity),
-        ("mesarch_cluster_allocated", totals.usage.used),
-        ("mesarch_cluster_offered", totals.usage.offered),
+        (names::CLUSTER_CAPACITY, totals.capacity),
+        (names::CLUSTER_ALLOCATED, totals.usage.used),
+        (names::CLUSTER_OFFERED, totals.usage.offered),
     ] {
         for (name, amount) in named(amounts) {
             gauge!(metric, "resource" => name).set(amount);
@@ -104,7 +105,7 @@ fn record_resources(view: &View) {
     }
     for (role, usage) in view.role_usage.iter().take(ROLES_MAX) {
         for (name, amount) in named(usage.used).filter(|(_, amount)| *amount > 0.0) {
-            gauge!("mesarch_role_allocated", "role" => label(role.as_str()), "resource" => name).set(amount);
+            gauge!(names::ROLE_ALLOCATED, "role" => label(role.as_str()), "resource" => name).set(amount);
         }
     }
 }
@@ -116,7 +117,7 @@ fn known<E: VariantArray>() -> &'static [E] {
 
 fn record_agents(view: &View) {
     for state in known::<AgentState>() {
-        gauge!("mesarch_cluster_agents", "state" => state.to_string()).set(view.agents_with(*state) as f64);
+        gauge!(names::CLUSTER_AGENTS, "state" => state.to_string()).set(view.agents_with(*state) as f64);
     }
     let missing = view.agents.iter().filter(|row| {
         matches!(row.state, AgentState::Unresponsive | AgentState::Disconnected | AgentState::Unreachable)
@@ -124,20 +125,19 @@ fn record_agents(view: &View) {
     for row in missing.take(NAMED_MAX) {
         let id = label(row.agent.id.as_str());
         let hostname = label(&row.agent.spec.hostname);
-        gauge!("mesarch_cluster_agent_missing", "agent" => id, "hostname" => hostname).set(1);
+        gauge!(names::CLUSTER_AGENT_MISSING, "agent" => id, "hostname" => hostname).set(1);
     }
 }
 
 fn record_frameworks(view: &View) {
     let in_state = |state| view.frameworks.iter().filter(move |row| row.state == state);
     for state in [FrameworkState::Active, FrameworkState::Queued, FrameworkState::Disconnected] {
-        gauge!("mesarch_cluster_frameworks", "state" => state.to_string())
-            .set(in_state(state).count() as f64);
+        gauge!(names::CLUSTER_FRAMEWORKS, "state" => state.to_string()).set(in_state(state).count() as f64);
     }
     for row in in_state(FrameworkState::Disconnected).take(NAMED_MAX) {
         let id = label(row.framework.id.as_str());
         let name = label(&row.framework.spec.name);
-        gauge!("mesarch_cluster_framework_missing", "framework" => id, "name" => name).set(1);
+        gauge!(names::CLUSTER_FRAMEWORK_MISSING, "framework" => id, "name" => name).set(1);
     }
 }
 
@@ -147,21 +147,21 @@ fn record_stacks(view: &View, now_ms: u64) {
     let stacks = || view.stacks().iter().filter(|row| !row.stack.is_detached_run);
     for state in known::<StackState>() {
         let found = stacks().filter(|row| row.state == *state).count();
-        gauge!("mesarch_cluster_stacks", "state" => state.to_string()).set(found as f64);
+        gauge!(names::CLUSTER_STACKS, "state" => state.to_string()).set(found as f64);
     }
     for row in stacks() {
         let (ready, desired) = row.ready_and_desired();
         let labels = [("stack", label(&row.stack.name)), ("role", label(row.stack.role.as_str()))];
-        gauge!("mesarch_cluster_instances_ready", &labels).set(ready as f64);
-        gauge!("mesarch_cluster_instances_desired", &labels).set(desired as f64);
+        gauge!(names::CLUSTER_INSTANCES_READY, &labels).set(ready as f64);
+        gauge!(names::CLUSTER_INSTANCES_DESIRED, &labels).set(desired as f64);
         for code in row.problems().map(<&str>::from) {
             let labels = [&labels[..], &[("code", code.to_owned())]].concat();
-            gauge!("mesarch_cluster_stack_problem", &labels).set(1);
+            gauge!(names::CLUSTER_STACK_PROBLEM, &labels).set(1);
         }
         for (service, since) in row.down_services() {
             let labels = [&labels[..], &[("service", label(service))]].concat();
             let seconds = now_ms.saturating_sub(since.0) as f64 / 1000.0;
-            gauge!("mesarch_cluster_service_down_seconds", &labels).set(seconds);
+            gauge!(names::CLUSTER_SERVICE_DOWN_SECONDS, &labels).set(seconds);
         }
     }
 }
@@ -171,7 +171,7 @@ fn record_tasks(view: &View) {
         TaskState::ALL.into_iter().filter(|state| !state.is_terminal() && *state != TaskState::Unknown)
     {
         let tasks = view.totals().live_tasks.get(&state).copied().unwrap_or_default();
-        gauge!("mesarch_cluster_tasks", "state" => state.name()).set(tasks as f64);
+        gauge!(names::CLUSTER_TASKS, "state" => state.name()).set(tasks as f64);
     }
 }
 
@@ -179,7 +179,7 @@ fn record_problems(view: &View, health: &Health) {
     let problems = view.problems(health);
     for code in known::<Code>() {
         let found = problems.iter().filter(|problem| problem.code() == *code).count();
-        gauge!("mesarch_cluster_problems", "code" => code.to_string()).set(found as f64);
+        gauge!(names::CLUSTER_PROBLEMS, "code" => code.to_string()).set(found as f64);
     }
 }
 
@@ -196,9 +196,9 @@ fn record_quotas(state: &State) {
             let guarantee = quota.guarantees().get_exact(name);
             let limit = quota.limits().get_exact(name);
             for (metric, amount) in [
-                ("mesarch_role_quota_guarantee", guarantee),
-                ("mesarch_role_quota_limit", limit),
-                ("mesarch_role_quota_consumed", guarantee.or(limit).map(|_| consumed.get(name))),
+                (names::ROLE_QUOTA_GUARANTEE, guarantee),
+                (names::ROLE_QUOTA_LIMIT, limit),
+                (names::ROLE_QUOTA_CONSUMED, guarantee.or(limit).map(|_| consumed.get(name))),
             ] {
                 let Some(amount) = amount else { continue };
                 let role = label(quota.role().as_str());
@@ -212,7 +212,7 @@ fn record_quotas(state: &State) {
 fn record_queue(entries: &[QueueEntry], now: f64) {
     for cause in known::<Cause>() {
         let found = entries.iter().filter(|entry| entry.cause() == *cause).count();
-        gauge!("mesarch_cluster_queue_entries", "cause" => cause.to_string()).set(found as f64);
+        gauge!(names::CLUSTER_QUEUE_ENTRIES, "cause" => cause.to_string()).set(found as f64);
     }
 
     // The roles with the longest waits get the series, so that many new roles cannot hide an alert.
@@ -228,15 +228,15 @@ fn record_queue(entries: &[QueueEntry], now: f64) {
 
     for (role, entries) in by_role {
         let longest = (now - entries[0].since).max(0.0);
-        gauge!("mesarch_role_queue_wait_seconds", "role" => role.clone()).set(longest);
-        gauge!("mesarch_role_queue_entries", "role" => role.clone()).set(entries.len() as f64);
+        gauge!(names::ROLE_QUEUE_WAIT_SECONDS, "role" => role.clone()).set(longest);
+        gauge!(names::ROLE_QUEUE_ENTRIES, "role" => role.clone()).set(entries.len() as f64);
         for (name, factor) in RESOURCES {
             let amount: f64 = entries
                 .iter()
                 .filter_map(|entry| Some(entry.resources.get(name)? * f64::from(entry.tasks.unwrap_or(1))))
                 .sum();
             if amount > 0.0 {
-                gauge!("mesarch_role_queue_demand", "role" => role.clone(), "resource" => name)
+                gauge!(names::ROLE_QUEUE_DEMAND, "role" => role.clone(), "resource" => name)
                     .set(amount * factor);
             }
         }
@@ -246,13 +246,13 @@ fn record_queue(entries: &[QueueEntry], now: f64) {
 /// Prometheus misses an increase of the histogram that precedes the first scrape of a restarted master.
 fn record_leaderless(state: &State) {
     if let Some(time) = state.term_starts().last().and_then(|start| start.leaderless) {
-        gauge!("mesarch_cluster_last_leaderless_seconds").set(time.0 as f64 / 1000.0);
+        gauge!(names::CLUSTER_LAST_LEADERLESS_SECONDS).set(time.0 as f64 / 1000.0);
     }
 }
 
 fn record_backup(state: &State) {
     if let Some(record) = state.audit().rfind(|record| record.action == BACKUP_ACTION) {
-        gauge!("mesarch_cluster_backup_timestamp_seconds").set(record.at.0 as f64 / 1000.0);
+        gauge!(names::CLUSTER_BACKUP_TIMESTAMP_SECONDS).set(record.at.0 as f64 / 1000.0);
     }
 }
 

@@ -13,6 +13,7 @@ use std::{
 
 use mesarch_cluster_view::amounts::Amounts;
 use mesarch_state::State;
+use mesarch_telemetry::names;
 use mesarch_types::{Quota, Role};
 use metrics::gauge;
 use tokio::{task::spawn_blocking, time::sleep};
@@ -20,7 +21,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::cluster_metrics::{PAUSE_MIN, RESOURCES, ROLES_MAX, label, named, pause_after};
 use crate::{context::ServerContext, leader::leadership::Leadership};
 
-const METRIC: &str = "mesarch_role_allocated_seconds_total";
+const METRIC: &str = names::ROLE_ALLOCATED_SECONDS;
 /// The common label of the roles beyond [`ROLES_MAX`]. No role has a space in its name.
 const OTHER_ROLES: &str = "other roles";
 /// Maximum time for which one sample counts. A master that was cut off or frozen does not know what ran.

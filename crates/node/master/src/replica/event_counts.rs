@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use mesarch_leader_core::AttachMethod;
 use mesarch_proto::mesos::v1::task_status;
 use mesarch_state::{Change, State};
+use mesarch_telemetry::names;
 use mesarch_types::{Reason, Source, TaskState};
 use parking_lot::Mutex;
 
@@ -38,7 +39,7 @@ impl EventCounts {
                     metrics::task_outcome(*state, *reason);
                 }
                 Change::OomKills { count, .. } => {
-                    ::metrics::counter!(metrics::TASK_OOM_KILLS).increment(u64::from(*count));
+                    ::metrics::counter!(names::TASK_OOM_KILLS).increment(u64::from(*count));
                 }
                 Change::AgentRemoved(id) => {
                     let away = state.unreachable_agent(id);

@@ -19,6 +19,7 @@ use mesarch_http_server::node_api::{
     request_parsing::{ErrorResponse, refuse},
 };
 use mesarch_mesos_api::{Query, url::normal_path};
+use mesarch_telemetry::names;
 use mesarch_types::acl::Action;
 use serde_json::{Value, json};
 
@@ -31,7 +32,6 @@ use crate::{
         error::ApiError,
     },
     executors::executor_tokens::PROCESS_ID_PREFIX,
-    metrics::STUCK,
 };
 
 type Handled = Result<Response, ApiError>;
@@ -68,7 +68,7 @@ pub(super) async fn route(context: &HandlerContext, request: HttpRequest) -> Res
         Endpoint::Health => StatusCode::OK.into_response(),
         Endpoint::Version => node::version(&query),
         Endpoint::Metrics => {
-            metrics::gauge!(STUCK).set(f64::from(u8::from(context.progress.is_stuck())));
+            metrics::gauge!(names::AGENT_STUCK).set(f64::from(u8::from(context.progress.is_stuck())));
             node::prometheus(context.metrics.as_ref().map(|render| || render()))
         }
         Endpoint::MetricsSnapshot => {

@@ -28,6 +28,7 @@ use std::{
 use mesarch_agent_core::Record;
 use mesarch_containers::users::PRIVATE;
 use mesarch_fault_injection::{Fault, on};
+use mesarch_telemetry::names;
 use mesarch_types::cbor;
 use minicbor::{Decode, Encode};
 use rand::Rng;
@@ -260,7 +261,7 @@ impl Checkpoint {
         self.log.sync_data().map_err(|error| failed(&self.path, "syncing", error))?;
 
         self.bytes += frame.len() as u64;
-        metrics::counter!(crate::metrics::CHECKPOINT_BYTES).increment(frame.len() as u64);
+        metrics::counter!(names::AGENT_CHECKPOINT_WRITTEN_BYTES).increment(frame.len() as u64);
         Ok(())
     }
 
