@@ -197,4 +197,18 @@ case_no_command_takes_the_program_of_another_user_for_a_dev_cluster() {
   prints '127.0.0.1:5050' mesarch whoami
 }
 
+case_no_deploy_takes_the_file_of_another_user_from_the_current_folder() {
+  add_lan 1 0
+  bootstrap start_master
+  install --directory --mode=1777 tmp
+  cd tmp
+  echo '{ services: { box: { command: sleep 900 } } }' | install --owner=1000 /dev/stdin compose.yml
+
+  fails_with 'any user could have put this file' mesarch stack deploy --yes --detach
+  mesarch stack plan compose.yml
+
+  install --owner=1000 /dev/null .env
+  fails_with 'name it with --env-file' mesarch stack plan compose.yml
+}
+
 run_case "$@"

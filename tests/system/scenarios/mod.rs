@@ -152,6 +152,7 @@ cases! {
     a_team_reaches_only_the_operators_nameserver_on_its_agent,
     the_name_of_a_service_never_resolves_outside,
     no_command_takes_the_program_of_another_user_for_a_dev_cluster,
+    no_deploy_takes_the_file_of_another_user_from_the_current_folder,
 }
 
 cases! {

@@ -292,7 +292,7 @@ pub enum ResolveError {
     },
     /// A token is configured, but no CA.
     #[error(
-        "a token is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration"
+        "a token is only sent over TLS; name the cluster's CA with MESARCH_CA_FILE or with `ca` in the configuration. To use `mesarch dev`, unset the token"
     )]
     NoCa,
     /// A token is configured, but it is empty.

@@ -118,7 +118,7 @@ pub(super) fn dotenv_in(reader: &Reader, folder: &Path) -> Option<PathBuf> {
 
 /// Refuses a file that the deployer has not named, if any user could have created it.
 fn check_not_planted(reader: &Reader, file: &Path, flag: &str) -> Option<()> {
-    let mode = folder_of(file).metadata().map_or(0, |folder| folder.mode());
+    let mode = folder_of(file).join(".").metadata().map_or(0, |folder| folder.mode());
     if mode & SHARED_FOLDER_BITS != SHARED_FOLDER_BITS {
         return Some(());
     }
