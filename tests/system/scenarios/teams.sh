@@ -217,6 +217,18 @@ case_a_consent_covers_only_the_service_that_the_administrator_has_seen() {
   sed --in-place 's|type: tmpfs|type: overlay, o: "lowerdir=/etc:/usr"|' cache.yml
   fails_with 'add --allow privileged:box' "${deploy[@]}"
   prints 'o=lowerdir=/etc:/usr' "${deploy[@]}"
+
+  : Docker ignores the options for a name that exists, so the agent refuses that volume.
+  docker volume create db_data
+  box thief 'volumes: ["v:/v"]' 'volumes: { v: { name: db_data, driver_opts: { type: tmpfs, device: tmpfs } } }'
+  mesarch stack deploy --team=blog thief.yml --allow privileged:box --detach
+  eventually prints 'db_data exists with another' mesarch stack status thief
+
+  : A member does not get the options that a name of the team has in Docker.
+  docker volume create --opt=type=none --opt=o=bind --opt=device=/etc blog.etc
+  box heir 'volumes: ["v:/v"]' 'volumes: { v: { name: blog.etc, external: true } }'
+  bob stack deploy heir.yml --detach
+  eventually prints 'blog.etc exists with another' bob stack status heir
 }
 
 # nfs_client_root FOLDER: creates a root file system with the programs of libnfs, which need no mount.

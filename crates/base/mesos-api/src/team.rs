@@ -40,7 +40,7 @@ fn of_command(command: &CommandInfo) -> Option<&str> {
 
 /// Returns true for a volume that is only a directory of the agent or its engine. Options can mount any path
 /// or device.
-pub fn is_plain(volume: &DockerVolume) -> bool {
+fn is_plain(volume: &DockerVolume) -> bool {
     matches!(volume.driver(), "" | "local")
         && volume.driver_options.iter().all(|options| options.parameter.is_empty())
 }

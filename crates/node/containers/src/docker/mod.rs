@@ -379,6 +379,7 @@ async fn start(
         data::prepare(description, Store::Docker, &anonymous_volumes, &image_volumes),
     )
     .await?;
+    unless_killed(&mut signals, volumes::DockerVolumes::new(docker.clone()).check_declarations(task)).await?;
 
     let user_namespace = options.confinement.namespace_of_instance(instructions);
     let unrecorded = match user_namespace {

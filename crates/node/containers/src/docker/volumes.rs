@@ -13,13 +13,17 @@ use bollard::{
     models::{ContainerCreateBody, Mount, MountType, Volume, VolumeCreateRequest},
     query_parameters::{ListContainersOptionsBuilder, ListVolumesOptionsBuilder, RemoveVolumeOptions},
 };
-use mesarch_proto::mesos::v1::volume::source::DockerVolume;
+use mesarch_mesos_api::team;
+use mesarch_proto::mesos::v1::{TaskInfo, volume::source::DockerVolume};
 use mesarch_types::data::{Storage, VolumeId, bound_directory, is_volume_name};
 use rustix::fs::{Access, access};
 use tokio::sync::OnceCell;
 
 use super::{connect, describe, is_missing};
-use crate::{Container, data::anonymous};
+use crate::{
+    Container,
+    data::{anonymous, named_volume, needs_docker},
+};
 
 /// Key of the Docker label with the [`VolumeId`]. It identifies the volumes of a slot even without the work
 /// directory.
@@ -124,14 +128,10 @@ impl DockerVolumes {
 
     /// Creates a volume. An existing one keeps its driver and its options.
     pub(crate) async fn create(&self, volume: &DockerVolume, id: Option<&VolumeId>) -> io::Result<()> {
-        let mut options = HashMap::new();
-        for option in volume.driver_options.iter().flat_map(|options| &options.parameter) {
-            options.insert(option.key.clone(), option.value.clone());
-        }
         let request = VolumeCreateRequest {
             name: Some(volume.name.clone()),
             driver: volume.driver.clone(),
-            driver_opts: Some(options),
+            driver_opts: Some(declared_options(volume)),
             labels: id.map(|id| HashMap::from([(ID_LABEL.to_owned(), id.to_string())])),
             ..Default::default()
         };
@@ -147,6 +147,32 @@ impl DockerVolumes {
         Err(io::Error::other(format!("cannot create the volume {}: {reason}", volume.name)))
     }
 
+    /// Checks that the volumes of a task are what their declarations say, because permissions and consents
+    /// rest on these. Docker mounts an existing volume with the options of its creation.
+    pub(super) async fn check_declarations(&self, task: &TaskInfo) -> io::Result<()> {
+        let team = team::of_task(task);
+        let mounts = task.container.iter().flat_map(|container| &container.volumes);
+        // Only plugins accept other names.
+        for volume in mounts.filter_map(named_volume).filter(|volume| is_volume_name(&volume.name)) {
+            // Any other plain name asks for the volume as it is, and is a privilege.
+            let is_of_own_team = team.is_some() && team::of_volume(&volume.name) == team;
+            if !needs_docker(volume) && !is_of_own_team {
+                continue;
+            }
+
+            let is_local = matches!(volume.driver(), "" | "local");
+            let expected = if is_local { Some(declared_options(volume)) } else { None };
+            if self.find(&volume.name).await?.is_some_and(|found| found.options != expected) {
+                return Err(io::Error::other(format!(
+                    "the volume {} exists with another `driver` or other `driver_opts`, which Docker cannot change; give the \
+                     volume a new name",
+                    volume.name
+                )));
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes a volume, if it exists. Fails while a container has it.
     pub(crate) async fn delete(&self, name: &str) -> io::Result<()> {
         let docker = self.docker.clone().with_timeout(DELETE_WITHIN);
@@ -155,6 +181,11 @@ impl DockerVolumes {
             _ => Ok(()),
         }
     }
+}
+
+fn declared_options(volume: &DockerVolume) -> HashMap<String, String> {
+    let options = volume.driver_options.iter().flat_map(|options| &options.parameter);
+    options.map(|option| (option.key.clone(), option.value.clone())).collect()
 }
 
 fn failed(error: Error) -> io::Error {

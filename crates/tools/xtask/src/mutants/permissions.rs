@@ -270,7 +270,7 @@ pub(super) const TARGETS: &[Target] = &[
                 "check_may_manage check_stack_change check_network check_link may_discover check_template check_volume \
                  check_may_delete check_may_enter publications",
             ),
-            ("operator/stacks/inputs.rs", "inputs consents is_equal_except_scale team_volumes_with_options"),
+            ("operator/stacks/inputs.rs", "inputs consents is_equal_except_scale"),
             ("operator/stacks/request.rs", "owner has_default_owner"),
             ("leader/operator_streams.rs", "check_share"),
             ("scheduler/agent_resource_limits.rs", "for_caller"),

@@ -11,8 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_mesos_api::{
+    command_line::command_line,
     privileges::{is_privileged, privileged_values, uses_agent_network},
-    secrets::commands,
+    secrets::{commands, files},
     team,
 };
 use mesarch_services_core::template_task;
@@ -168,7 +169,7 @@ pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec
     for (name, spec) in &revision.services {
         let mut privileges = team.map(|team| lacking_privileges(team, user, spec)).unwrap_or_default();
         if !privileges.is_empty() {
-            lines.push(format!("privileged service {name}, which runs {}", describe_program(spec)));
+            lines.push(format!("privileged service {name}: {}", describe_program(spec)));
         }
 
         privileges.extend(privileged_values(&template_task(&spec.template)));
@@ -184,40 +185,25 @@ pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec
     lines
 }
 
-/// Describes the image and the commands of a service. The rest of a plan shows only differences, and a member
-/// may have deployed these before the service got its privileges.
+/// Describes what decides the program of a service. The rest of a plan shows only differences, and a member
+/// may have deployed all this before the service got its privileges.
 fn describe_program(spec: &ServiceSpec) -> String {
     let task = template_task(&spec.template);
-    let mut parts: Vec<_> = spec.template.image().iter().map(|image| format!("the image {image}")).collect();
-    for command in commands(&task) {
-        let program = command.value.iter().filter(|value| command.arguments.first() != Some(value));
-        let words: Vec<_> = program.chain(&command.arguments).map(String::as_str).collect();
-        if !words.is_empty() {
-            parts.push(format!("`{}`", words.join(" ")));
-        }
-    }
-    parts.join(" and ")
-}
+    let mut parts: Vec<_> = spec.template.image().iter().map(|image| format!("image {image}")).collect();
 
-/// Returns an error for each volume that has a driver or options, and the name of a team's own volume.
-///
-/// Docker keeps the options with the name. Any member could mount that name later, without a consent.
-pub(super) fn team_volumes_with_options(state: &State, revision: &Revision) -> Vec<String> {
-    let mut errors = Vec::new();
-    for (service, spec) in &revision.services {
-        let mounts = template_task(&spec.template).container.unwrap_or_default().volumes;
-        for volume in mounts.into_iter().filter_map(|mount| mount.source?.docker_volume) {
-            let owner =
-                team::of_volume(&volume.name).filter(|name| state.security().teams.contains_key(*name));
-            if let Some(owner) = owner
-                && !team::is_plain(&volume)
-            {
-                errors.push(format!(
-                    "services.{service}: volumes: {} cannot have a driver or options, because every member of the team {owner} may mount it; choose a name that does not begin with `{owner}.`",
-                    volume.name
-                ));
-            }
-        }
+    let command = task.command.clone().unwrap_or_default();
+    let line = command_line(&command, task.container.as_ref());
+    if !line.is_empty() {
+        parts.push(format!("command `{line}`"));
     }
-    errors
+    if let Some(check) = task.health_check.as_ref().and_then(|check| check.command.as_ref()) {
+        parts.push(format!("health check `{}`", command_line(check, None)));
+    }
+
+    // The values and contents may be secret.
+    let variables = command.environment.iter().flat_map(|environment| &environment.variables);
+    let names = variables.map(|variable| &variable.name).filter(|name| *name != team::TEAM_VARIABLE);
+    parts.extend(names.map(|name| format!("variable {name}")));
+    parts.extend(files(&task).map(|(path, _)| format!("file {path}")));
+    parts.join(", ")
 }

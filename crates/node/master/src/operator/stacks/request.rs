@@ -146,7 +146,6 @@ impl Translator {
             let namespaces = UserNamespaces { state: self.state(), stack: &name, role: &owner.role };
             let mut errors = namespaces.refusals(&revision.services);
             errors.extend(overfull_networks(self.state(), &name, &owner.role, revision));
-            errors.extend(inputs::team_volumes_with_options(self.state(), revision));
             if !errors.is_empty() {
                 return Err(invalid(error_lines(&errors)).into());
             }

@@ -722,7 +722,10 @@ fn each_change_of_a_privileged_service_needs_consent_again() {
 fn the_plan_shows_all_that_a_privileged_service_gets() {
     let mut cluster = Cluster::new();
     let mut task = with_volume_options("data", &[("type", "overlay"), ("o", "lowerdir=/etc:/srv")]);
-    task["command"] = json!({"value": "tar -c /a", "user": "root"});
+    let variables = json!({"variables": [{"name": "LD_PRELOAD", "value": "/a/hook"}]});
+    task["command"] =
+        json!({"shell": false, "arguments": ["-c", "/a"], "user": "root", "environment": variables});
+    task["container"]["docker"]["parameters"] = json!([{"key": "entrypoint", "value": "tar"}]);
     let mut file = definition("shop", task);
     file.services =
         (1..=7).map(|n| Service { name: format!("web{n}"), ..file.services[0].clone() }).collect();
@@ -730,20 +733,10 @@ fn the_plan_shows_all_that_a_privileged_service_gets() {
 
     let stack = cluster.0.state.stack("a").unwrap();
     let lines = describe(&cluster.0.state, stack, &stack.revisions[&1]);
-    for part in ["type=overlay", "o=lowerdir=/etc:/srv", "user (root)", "image db", "tar -c /a"] {
+    for part in ["type=overlay", "o=lowerdir=/etc:/srv", "user (root)", "image db", "tar -c /a", "LD_PRELOAD"]
+    {
         assert!(lines.iter().any(|line| line.contains(part) && line.contains("web7")), "{part}: {lines:#?}");
     }
-}
-
-#[test]
-fn a_volume_that_each_member_of_a_team_may_mount_has_no_options() {
-    let mut cluster = Cluster::new();
-    let admin = Permissions::all();
-    let bound = |name| with_volume_options(name, &[("type", "none"), ("o", "bind"), ("device", "/etc")]);
-    for role in ["shop", "blog", "*"] {
-        cluster.expect(&admin, "a", deploy(role, bound("shop.etc")), "every member of the team shop");
-    }
-    cluster.expect(&admin, "a", deploy("shop", bound("other.etc")), "");
 }
 
 #[test]
