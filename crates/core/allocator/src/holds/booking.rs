@@ -1,8 +1,8 @@
 //! Offers the holds that fit, and lets the others count as used for the rest of a plan.
 
-use mesarch_types::{DemandKind, FrameworkId, Millis, Quantities, Resources, Role, Scalar};
+use mesarch_types::{DemandKind, FrameworkId, Millis, Quantities, Resources, Role};
 
-use super::{fits, take_up_to, usable};
+use super::{excess, fits, take_up_to, usable};
 use crate::{
     allocation_cycle::{AgentRemainder, AllocationCycle},
     allocator::Allocator,
@@ -166,10 +166,13 @@ impl Allocator {
             self.quotas.loosened = true;
         }
 
-        let mut unused_limit = self.limit_for_gathering(client);
+        let may_gather = self.may_gather(client);
         for agent_ix in self.places_of(client) {
-            let gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
-            let gathered = within_limit(&size, &gathered, &mut unused_limit);
+            let mut gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
+            if !may_gather {
+                // No other team could use the role's reservations.
+                gathered = gathered.filter(|resource| !counts(resource));
+            }
             let gathered = self.beside_guarantees(client, gathered, &booking.gathered);
             self.kinds.amounts(&gathered, &mut booking.gathered, counts);
             for (name, amount) in size.iter() {
@@ -185,14 +188,22 @@ impl Allocator {
         booking
     }
 
-    /// The most that a client's hold may gather. Resources without an entry are unlimited.
+    /// Returns false for new work that the limit of its role would not let start, even if it had the room.
     ///
-    /// New work cannot start beyond the limit of its role, so further room would only stay idle.
-    fn limit_for_gathering(&self, client: ClientIx) -> Quantities {
-        if self.holds.waiting[&client].demand.kind == DemandKind::Replacement {
-            return Quantities::default();
+    /// Such a hold first gathers quota. Any room would stay idle until a task of the role ends.
+    fn may_gather(&self, client: ClientIx) -> bool {
+        let demand = &self.holds.waiting[&client].demand;
+        if demand.kind == DemandKind::Replacement || self.clients.get(client).quota.is_none() {
+            return true;
         }
-        self.unused_limit(client)
+
+        // Reservations are a part of the role's consumption already.
+        let mut needed = demand.total();
+        for agent_ix in self.places_of(client) {
+            let free = take_up_to(&demand.size, &self.free_for(&self.clients.get(client).role, agent_ix));
+            needed = needed.saturating_sub(&free.filter(|resource| !counts(resource)).quantities());
+        }
+        excess(&needed, &self.unused_limit(client)).is_empty()
     }
 
     /// The amounts that the limit of a client's role has left. Resources without an entry are unlimited.
@@ -213,26 +224,4 @@ impl Allocator {
             self.quotas.consume(quota, *kind, amount.wrapping_mul(sign));
         }
     }
-}
-
-/// Shrinks the room that a hold has gathered for one task of `size` to the fraction of the task that
-/// `unused_limit` covers, and charges the task to that limit.
-///
-/// The fraction applies to all resources. A task that has no quota for its CPUs must not keep memory idle.
-fn within_limit(size: &Quantities, gathered: &Resources, unused_limit: &mut Quantities) -> Resources {
-    // Reservations are a part of the role's consumption already.
-    let unreserved = gathered.filter(counts);
-    let reserved = gathered.saturating_sub(&unreserved);
-    let needed = size.saturating_sub(&reserved.quantities());
-
-    let mut covered = needed.clone();
-    for (limited, unused) in unused_limit.iter().filter(|(name, unused)| *unused < needed.get(name)) {
-        for (name, amount) in needed.iter() {
-            let part = i128::from(amount.0) * i128::from(unused.0) / i128::from(needed.get(limited).0);
-            covered.set(name.clone(), covered.get(name).min(Scalar(part as i64)));
-        }
-    }
-
-    *unused_limit = unused_limit.saturating_sub(&needed);
-    reserved.saturating_add(&unreserved.shrink_to(&covered))
 }

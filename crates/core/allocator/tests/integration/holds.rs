@@ -199,13 +199,17 @@ fn a_hold_counts_in_the_limit_for_all_but_its_owner() {
 }
 
 #[test]
-fn a_hold_for_new_work_gathers_only_what_the_limit_of_its_role_has_left() {
-    for (kind, offered) in [(DemandKind::Job, "cpus:1"), (DemandKind::Replacement, "")] {
+fn a_hold_for_new_work_gathers_room_only_if_the_limit_of_its_role_covers_it() {
+    for (kind, limit, offered) in [
+        (DemandKind::Job, "cpus:6.9", "cpus:3"),
+        (DemandKind::Job, "cpus:7", ""),
+        (DemandKind::Replacement, "cpus:6.9", ""),
+    ] {
         let mut cluster = Cluster::full();
         cluster.world.add_agent("own", "cpus:3");
         cluster.world.freed("stream", "batch", "own", "cpus:3");
         cluster.world.used("running", "eng", "own", "cpus:3");
-        cluster.set_quota("eng", "", "cpus:5");
+        cluster.set_quota("eng", "", limit);
         cluster.declare("large", "eng", Demand { kind, ..job("cpus:4") });
         cluster.overtake_and_pass(10);
         assert_eq!(cluster.places("large"), "young");
@@ -213,7 +217,7 @@ fn a_hold_for_new_work_gathers_only_what_the_limit_of_its_role_has_left() {
         cluster.world.freed("stream", "batch", "young", "cpus:3");
         let offers = cluster.world.allocator.plan(cluster.world.now, MANY);
         let sum = Resources::sum(offers.iter().map(|offer| &offer.resources));
-        assert_eq!(sum.quantities(), q(offered), "{kind:?}");
+        assert_eq!(sum.quantities(), q(offered), "{kind:?}, {limit}");
     }
 }
 

@@ -18,11 +18,11 @@ fn a_large_task_starts_beside_a_stream_under_the_same_limit() {
 #[test]
 fn the_queue_of_a_team_at_its_limit_leaves_the_rest_to_other_teams() {
     // The limit names only CPUs, but a hold for memory would keep the others out too.
-    for mem in [128, 2048] {
+    for (limit, mem) in [("cpus:2", 128), ("cpus:2", 3900), ("cpus:3.9", 3900)] {
         let mut cluster = Cluster::new(1);
-        cluster.set_limit("a", "cpus:2");
+        cluster.set_limit("a", limit);
         cluster.set_limit("b", "cpus:2");
-        cluster.start(Work { cpus: 2, mem, seconds: ENDLESS, ..Work::job("long", "a") });
+        cluster.start(Work { cpus: 2, seconds: ENDLESS, ..Work::job("long", "a") });
         for name in ["first", "second", "third", "fourth"] {
             cluster.submit(Work { cpus: 2, mem, ..Work::job(name, "a") });
         }
@@ -31,10 +31,7 @@ fn the_queue_of_a_team_at_its_limit_leaves_the_rest_to_other_teams() {
         for _ in 0..10 {
             let before = cluster.finished("short");
             cluster.run(6);
-            assert!(
-                cluster.finished("short") > before,
-                "the other team stands still beside jobs of {mem} MB"
-            );
+            assert!(cluster.finished("short") > before, "the other team stands still: {limit}, {mem} MB");
         }
     }
 }
