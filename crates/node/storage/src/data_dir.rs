@@ -73,16 +73,19 @@ impl DataDir {
     /// Opens the data directory of `node`, or creates it. Blocks.
     pub fn open(path: &Path, node: NodeId) -> Result<Self, DataDirError> {
         create_dir(path)?;
+
         // Check first: a foreign directory, or one that another process uses, must not be changed.
         refuse_foreign(path)?;
         let lock = lock(path)?;
         remove_unfinished(path)?;
+
         // An earlier process may have had a failed write, see `drop_page_cache`.
         for folder in FOLDERS.map(|folder| path.join(folder)) {
             if exists(&folder)? {
                 drop_page_cache(&folder)?;
             }
         }
+
         let identity = match read_identity(path)? {
             Some(identity) => {
                 require_folder(&path.join("log"))?;
@@ -90,10 +93,12 @@ impl DataDir {
             }
             None => create(path, node)?,
         };
+
         let path = path.to_path_buf();
         if identity.node != node {
             return Err(DataDirError::OtherNode { path, found: identity.node, wanted: node });
         }
+
         Ok(Self { path, identity: Mutex::new(identity), lock })
     }
 
@@ -135,12 +140,14 @@ impl DataDir {
         if let Some(cluster) = identity.cluster {
             return Ok(cluster);
         }
+
         let cluster = ClusterId(unique_bytes());
         self.change(&mut identity, |identity| {
             identity.cluster = Some(cluster);
             identity.incarnation = 1;
             identity.bootstrap = Some(members.clone());
         })?;
+
         Ok(cluster)
     }
 
@@ -158,10 +165,12 @@ impl DataDir {
         if let Some(cluster) = identity.cluster {
             return Ok((cluster, identity.incarnation));
         }
+
         self.change(&mut identity, |identity| {
             identity.cluster = Some(cluster);
             identity.incarnation = incarnation;
         })?;
+
         Ok((cluster, incarnation))
     }
 
@@ -173,12 +182,15 @@ impl DataDir {
         if let Some(known) = identity.peers.get(&peer.0) {
             return Ok(*known);
         }
+
         if identity.peers.len() >= PEERS_MAX {
             return Ok(disk);
         }
+
         self.change(&mut identity, |identity| {
             identity.peers.insert(peer.0, disk);
         })?;
+
         Ok(disk)
     }
 
@@ -247,6 +259,7 @@ fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
     if path.join("identity").try_exists().map_err(cannot("inspect", path))? {
         return Ok(());
     }
+
     for entry in fs::read_dir(path).map_err(cannot("list", path))? {
         let entry = entry.map_err(cannot("list", path))?;
         let name = entry.file_name();
@@ -258,6 +271,7 @@ fn refuse_foreign(path: &Path) -> Result<(), DataDirError> {
             return Err(DataDirError::Foreign { path: path.to_path_buf() });
         }
     }
+
     Ok(())
 }
 
@@ -269,6 +283,7 @@ pub fn belongs_to_cluster(path: &Path) -> Result<bool, DataDirError> {
     if !path.try_exists().map_err(cannot("inspect", path))? {
         return Ok(false);
     }
+
     refuse_foreign(path)?;
     Ok(read_identity(path)?.is_some_and(|identity| identity.cluster.is_some()))
 }
@@ -292,6 +307,7 @@ fn remove_unfinished(path: &Path) -> Result<(), DataDirError> {
     if path.join("identity").try_exists().map_err(cannot("inspect", path))? {
         return Ok(());
     }
+
     for folder in FOLDERS {
         match fs::remove_dir(path.join(folder)) {
             Ok(()) => {}
@@ -307,6 +323,7 @@ fn remove_unfinished(path: &Path) -> Result<(), DataDirError> {
             Err(error) => return Err(DiskError::io(&path.join(folder), "remove", error).into()),
         }
     }
+
     Ok(())
 }
 
@@ -324,6 +341,7 @@ fn create(path: &Path, node: NodeId) -> Result<Identity, DiskError> {
     for folder in FOLDERS {
         create_dir(&path.join(folder))?;
     }
+
     let identity = Identity::blank(node);
     write_identity(path, &identity)?;
     Ok(identity)

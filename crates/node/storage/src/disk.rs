@@ -88,6 +88,7 @@ impl DiskError {
         | Self::Corrupt { path, .. }
         | Self::Version { path, .. }
         | Self::Io { path, .. }) = &mut self;
+
         if let Ok(below) = path.strip_prefix(copy) {
             *path = original.join(below);
         }
@@ -129,11 +130,13 @@ pub(crate) fn drop_page_cache(folder: &Path) -> Result<(), DiskError> {
             if let Err(error) = file.sync_all() {
                 tracing::warn!(path = %path.display(), %error, "a write of an earlier process did not reach the disk");
             }
+
             fadvise(&file, 0, None, Advice::DontNeed)
                 .map_err(io::Error::from)
                 .map_err(cannot("drop the page cache of", &path))?;
         }
     }
+
     Ok(())
 }
 
@@ -179,6 +182,7 @@ pub(crate) fn seal(magic: [u8; 8], version: u32, body: &[u8]) -> Vec<u8> {
     let mut sealed = Vec::with_capacity(SEAL_BYTES + body.len());
     sealed.extend_from_slice(&magic);
     sealed.extend_from_slice(&version.to_le_bytes());
+
     let crc = crc32c::crc32c_append(crc32c::crc32c(&sealed), body);
     sealed.extend_from_slice(&crc.to_le_bytes());
     sealed.extend_from_slice(body);
@@ -194,13 +198,16 @@ pub(crate) fn unseal<'a>(
 ) -> Result<(u32, &'a [u8]), DiskError> {
     let (head, body) =
         sealed.split_at_checked(SEAL_BYTES).ok_or_else(|| DiskError::corrupt(path, "too short"))?;
+
     if head[..8] != magic {
         return Err(DiskError::corrupt(path, "it does not begin with the magic number of this kind of file"));
     }
+
     let crc = crc32c::crc32c_append(crc32c::crc32c(&head[..12]), body);
     if head[12..16] != crc.to_le_bytes() {
         return Err(DiskError::corrupt(path, "the checksum does not match"));
     }
+
     Ok((u32::from_le_bytes([head[8], head[9], head[10], head[11]]), body))
 }
 

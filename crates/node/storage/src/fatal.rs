@@ -25,6 +25,7 @@ impl Fatal {
             if current.is_some() {
                 return false;
             }
+
             tracing::error!(%reason, "fatal error: this node stops");
             *current = Some(reason);
             true

@@ -39,10 +39,12 @@ impl ListenAddresses {
     pub fn store(&self, dir: &Path) -> Result<(), DiskError> {
         let path = dir.join(ADDRESSES_FILE);
         let bytes = format!("{}\n{}\n", self.client, self.raft).into_bytes();
+
         // A restart must not need space on the disk.
         if read(&path)?.is_some_and(|stored| stored == bytes) {
             return Ok(());
         }
+
         replace(&path, &bytes)
     }
 }

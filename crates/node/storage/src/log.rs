@@ -151,6 +151,7 @@ impl Log {
                 return Some(entry.log_id.index);
             }
         }
+
         None
     }
 
@@ -184,6 +185,7 @@ impl InMemoryLog {
     fn load(path: &Path, backend: &mut dyn LogBackend) -> Result<Self, DiskError> {
         let loaded = backend.load()?;
         let corrupt = |error: crate::codec::CodecError| DiskError::corrupt(path, error.to_string());
+
         let mut memory = Self::default();
         for (key, value) in &loaded.meta {
             match key {
@@ -204,9 +206,11 @@ impl InMemoryLog {
                 let what = format!("found entry {index} in place of entry {expected}");
                 return Err(DiskError::corrupt(path, what));
             }
+
             expected = index + 1;
             memory.push(entry);
         }
+
         Ok(memory)
     }
 
@@ -224,6 +228,7 @@ impl InMemoryLog {
         let first = self.first_index().unwrap_or(0);
         let length = self.entries.len();
         let position = |index: u64| (index.saturating_sub(first) as usize).min(length);
+
         let from = position(from);
         let to = position(to);
         self.entries.range(from.min(to)..to)
@@ -238,6 +243,7 @@ impl InMemoryLog {
                 let text = format!("entry {} does not follow {}", entry.log_id, last.log_id);
                 return Err(io::Error::other(text));
             }
+
             self.push(entry.clone());
         }
         Ok(())
@@ -291,9 +297,11 @@ impl RaftLogReader<Types> for Log {
             if bytes > 0 && bytes + size > REPLICATION_BYTES {
                 break;
             }
+
             bytes += size;
             entries.push(entry.clone());
         }
+
         Ok(entries)
     }
 }

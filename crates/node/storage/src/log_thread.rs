@@ -89,6 +89,7 @@ pub(crate) fn spawn(
     let group = SyncBatch::default();
     let unwritten = Vec::new();
     let worker = Worker { backend, queue, times, fatal, metrics, failed: None, group, unwritten };
+
     #[cfg(not(feature = "turmoil"))]
     {
         thread::Builder::new().name("raft-log".into()).spawn(move || worker.run())
@@ -201,6 +202,7 @@ impl Worker {
         while let Some(op) = next {
             let result = self.add_to_group(op);
             self.record_failure(result);
+
             let is_full = self.group.close || self.group.bytes >= GROUP_BYTES;
             next = if is_full { None } else { self.queue.try_recv().ok() };
         }
@@ -240,6 +242,7 @@ impl Worker {
                 if on(Fault::VoteUnsaved) && key == MetaKey::Vote {
                     return Ok(());
                 }
+
                 self.write_in_order(|backend| backend.put_meta(key, &value))
             }
             Op::Truncate(from, done) => {
@@ -261,6 +264,7 @@ impl Worker {
 
     fn add_entries(&mut self, entries: &[Entry]) {
         self.times.lock().bytes += entries.iter().map(entry_bytes).sum::<u64>() as usize;
+
         for entry in entries {
             let bytes = encode_entry(entry);
             self.group.bytes += bytes.len();
@@ -283,6 +287,7 @@ impl Worker {
         if records.is_empty() || self.failed.is_some() {
             return Ok(());
         }
+
         self.backend.append(&records)
     }
 
@@ -303,6 +308,7 @@ impl Worker {
             let result = self.backend.sync();
             self.record_failure(result);
             self.measure(&group, started.elapsed());
+
             let mut times = self.times.lock();
             times.last_synced = times.latency();
         }

@@ -97,6 +97,7 @@ impl OfflineDataDir {
                 paths.push(path);
             }
         }
+
         paths.sort();
         Ok(paths.iter().map(|path| SnapshotFile::read(path)).collect())
     }
@@ -122,6 +123,7 @@ impl StoredLog {
             |key| records.meta().get(&key).map_or(Ok(None), |value| decode_log_id(value)).map_err(wrong);
         let purged = read(MetaKey::Purged)?;
         let committed = read(MetaKey::Committed)?;
+
         let first = purged.map_or(0, |purged| purged.index + 1);
         let expected = Some(first.max(from));
         Ok(Self { path: path.to_path_buf(), purged, committed, expected, ready: None, records })
@@ -149,17 +151,21 @@ impl StoredLog {
             // The entry is purged but not yet deleted, or its index is below the requested one.
             return Ok(None);
         }
+
         self.expected = Some(record.index + 1);
         let entry = decode_entry(&record.bytes)
             .map_err(|error| self.corrupt(format!("entry {}: {error}", record.index)))?;
         let index = entry.log_id.index;
+
         if index != record.index {
             return Err(self.corrupt(format!("found entry {index} in place of entry {}", record.index)));
         }
+
         if index > expected {
             self.ready = Some(entry);
             return Err(self.corrupt(format!("entries {expected} to {} are missing", index - 1)));
         }
+
         Ok(Some(entry))
     }
 }
@@ -171,6 +177,7 @@ impl Iterator for StoredLog {
         if let Some(entry) = self.ready.take() {
             return Some(Ok(entry));
         }
+
         loop {
             match self.records.next()?.and_then(|record| self.take(&record)) {
                 Ok(Some(entry)) => return Some(Ok(entry)),
@@ -190,6 +197,7 @@ fn lock_for_reading(path: &Path) -> Result<Option<File>, StoppedDirError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(DiskError::io(&lock_path, "open", error).into()),
     };
+
     match file.try_lock_shared() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => Err(StoppedDirError::InUse { path: path.to_path_buf() }),
@@ -202,6 +210,7 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
         let entry = entry.map_err(cannot("list", from))?;
         let source = entry.path();
         let target = to.join(entry.file_name());
+
         if entry.file_type().map_err(cannot("inspect", &source))?.is_dir() {
             fs::create_dir(&target).map_err(cannot("create the directory", &target))?;
             copy_files(&source, &target)?;
@@ -209,6 +218,7 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
             fs::copy(&source, &target).map(drop).map_err(cannot("copy", &source))?;
         }
     }
+
     Ok(())
 }
 

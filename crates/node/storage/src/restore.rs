@@ -127,10 +127,12 @@ pub fn write(
     for folder in FOLDERS {
         create_dir(&path.join(folder))?;
     }
+
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let random = u64::from_le_bytes(*unique_bytes().first_chunk().expect("16 bytes hold 8"));
     let index = first_index(seed.last.index, now, random);
     let last = log_id(seed.last.leader_id.term + TERMS_SKIPPED, index);
+
     let nodes = BTreeMap::from([(seed.node.0, seed.info.clone())]);
     let members = Membership::new(vec![BTreeSet::from([seed.node.0])], nodes);
     let members = members.map_err(|error| SeedError::Member(error.to_string()))?;
@@ -138,13 +140,16 @@ pub fn write(
         SnapshotMeta { last_log_id: Some(last), last_membership: StoredMembership::new(Some(last), members) };
     SnapshotStore::open(&path.join("snapshots"))?.write(&meta, encode)?;
     write_log(&path.join("log"), seed.node, &last)?;
+
     if let Some(addresses) = seed.listen_addresses() {
         addresses.store(path)?;
     }
+
     let mut identity = Identity::blank(seed.node);
     identity.cluster = Some(seed.cluster);
     identity.incarnation = seed.incarnation;
     write_identity(path, &identity)?;
+
     let marker = path.join(MARKER);
     fs::remove_file(&marker).map_err(cannot("remove", &marker))?;
     sync_dir(path)?;
@@ -157,6 +162,7 @@ fn claim(path: &Path) -> Result<File, SeedError> {
     let not_empty = || SeedError::NotEmpty { path: path.to_path_buf() };
     let marker_path = path.join(MARKER);
     let was_interrupted = exists(&marker_path)?;
+
     for entry in fs::read_dir(path).map_err(cannot("list", path))? {
         let name = entry.map_err(cannot("list", path))?.file_name();
         let is_ours = [MARKER, "identity.tmp", ADDRESSES_FILE, "addresses.tmp"]
@@ -167,12 +173,15 @@ fn claim(path: &Path) -> Result<File, SeedError> {
             return Err(not_empty());
         }
     }
+
     let marker = File::create(&marker_path).map_err(cannot("create", &marker_path))?;
     marker.try_lock().map_err(io::Error::from).map_err(cannot("lock", &marker_path))?;
+
     // Another restore may have finished meanwhile.
     if exists(&path.join("identity"))? {
         return Err(not_empty());
     }
+
     sync_dir(path)?;
     FOLDERS.iter().try_for_each(|folder| remove_folder(&path.join(folder)))?;
     Ok(marker)
@@ -182,6 +191,7 @@ fn claim(path: &Path) -> Result<File, SeedError> {
 fn write_log(path: &Path, node: NodeId, last: &LogId) -> Result<(), DiskError> {
     let mut log = SledLog::open(path)?;
     log.load()?;
+
     let seen = vote(last.leader_id.term, node.0, false);
     log.put_meta(MetaKey::Vote, &encode_vote(&seen))?;
     log.put_meta(MetaKey::Committed, &encode_log_id(last))?;

@@ -114,18 +114,23 @@ impl SledLog {
     pub(crate) fn open_with(path: &Path, syncer: impl FnOnce(File) -> Syncer) -> Result<Self, DiskError> {
         create_dir(path)?;
         remove_unfinished_snapshots(path)?;
+
         let db = as_damage(path, || open_db(path))?;
         let error_watch = ErrorWatch::start(db.clone()).map_err(cannot("start a thread for", path))?;
+
         let tree = |name: &str| {
             as_damage(path, || db.open_tree(name).map_err(|error| sled_error(path, "open the log", error)))
         };
         let log = tree("log")?;
         let meta = tree("meta")?;
+
         let (newest, recorded) = as_damage(path, || newest_sync(path, &meta))?;
         let sync_marker = SyncMarker::open(path, newest)?;
+
         let file_path = path.join("db");
         let file = File::open(&file_path).map_err(cannot("open", &file_path))?;
         let syncer = syncer(file);
+
         let path = path.to_path_buf();
         let chunks = BTreeMap::new();
         let sums = RunningChecksums::default();
@@ -145,12 +150,15 @@ impl SledLog {
             recovered: None,
             _error_watch: error_watch,
         };
+
         opened.guarded(|log| log.check_format().and_then(|()| log.sync()))?;
+
         // sled writes this file in two steps and never syncs it. sled cannot open a database with an
         // incomplete `conf` file.
         let settings = opened.path.join("conf");
         File::open(&settings).and_then(|file| file.sync_all()).map_err(cannot("sync", &settings))?;
         sync_dir(&opened.path)?;
+
         Ok(opened)
     }
 
@@ -166,11 +174,13 @@ impl SledLog {
             self.put("format", &FORMAT_VERSION.to_le_bytes())?;
             return Ok(());
         };
+
         let found =
             u32::from_le_bytes(stored.as_ref().try_into().map_err(|_| self.corrupt("format version"))?);
         if found != FORMAT_VERSION {
             return Err(DiskError::newer(&self.path, found, FORMAT_VERSION));
         }
+
         Ok(())
     }
 
@@ -186,6 +196,7 @@ impl SledLog {
         for (key, value) in also {
             batch.insert(*key, *value);
         }
+
         self.meta.apply_batch(batch).map_err(|error| self.error("write", error))
     }
 
@@ -221,10 +232,12 @@ impl SledLog {
             put_frame(&mut value, &record.bytes);
             count += 1;
         }
+
         if let (Some(first), Some(last)) = (records.first(), records[..count].last()) {
             batch.insert(&key(first.index, 0), finish_value(value));
             self.chunks.insert(first.index, Chunk { last: last.index, parts: 1 });
         }
+
         count
     }
 
@@ -248,13 +261,16 @@ impl SledLog {
         let Some((&first, _)) = straddling else {
             return Ok(());
         };
+
         let stored = self.log.get(key(first, 0)).map_err(|error| self.error("read", error))?;
         let stored = stored.ok_or_else(|| self.corrupt(format!("entry {first} is missing")))?;
         let (_, body) = self.open_value(first, &stored)?;
+
         let mut value = new_value(KIND_FRAMES);
         for frame in self.frames(first, body)?.into_iter().take((from - first) as usize) {
             put_frame(&mut value, frame);
         }
+
         batch.insert(&key(first, 0), finish_value(value));
         self.chunks.insert(first, Chunk { last: from - 1, parts: 1 });
         Ok(())
@@ -264,9 +280,11 @@ impl SledLog {
         let (crc, rest) = value
             .split_first_chunk::<4>()
             .ok_or_else(|| self.corrupt(format!("entry {first} is truncated")))?;
+
         if u32::from_le_bytes(*crc) != crc32c::crc32c(rest) {
             return Err(self.corrupt(format!("the checksum of entry {first} does not match")));
         }
+
         let (kind, body) =
             rest.split_first().ok_or_else(|| self.corrupt(format!("entry {first} is empty")))?;
         Ok((*kind, body))
@@ -288,6 +306,7 @@ impl SledLog {
     fn join_parts(&self, first: u64, body: &[u8]) -> Result<(Bytes, u32), DiskError> {
         let missing = || self.corrupt(format!("a part of entry {first} is missing"));
         let (count, data) = body.split_first_chunk::<4>().ok_or_else(missing)?;
+
         let mut whole = data.to_vec();
         let parts = u32::from_le_bytes(*count);
         for part in 1..parts {
@@ -298,6 +317,7 @@ impl SledLog {
             let body = body.strip_prefix(count).filter(|_| kind == KIND_PART);
             whole.extend_from_slice(body.ok_or_else(missing)?);
         }
+
         Ok((whole.into(), parts))
     }
 
@@ -310,12 +330,14 @@ impl SledLog {
         let stored_key: Key =
             stored_key.try_into().map_err(|_| self.corrupt("a key has the wrong length"))?;
         let (first, part) = split_key(&stored_key);
+
         if part > 0 {
             if self.chunks.get(&first).is_none_or(|chunk| part >= chunk.parts) {
                 self.to_delete.push_back(stored_key);
             }
             return Ok(());
         }
+
         let (kind, body) = self.open_value(first, value)?;
         let (entries, parts) = match kind {
             KIND_FRAMES => (self.frames(first, body)?.into_iter().map(Bytes::copy_from_slice).collect(), 1),
@@ -325,11 +347,13 @@ impl SledLog {
         if entries.is_empty() {
             return Err(self.corrupt(format!("the chunk of entry {first} is empty")));
         }
+
         let last = first + entries.len() as u64 - 1;
         if self.floor.is_some_and(|floor| last <= floor) {
             self.to_delete.extend((0..parts).map(|part| key(first, part)));
             return Ok(());
         }
+
         self.chunks.insert(first, Chunk { last, parts });
         let numbered = (first..).zip(entries).map(|(index, bytes)| Record { index, bytes });
         records.extend(numbered.filter(|record| self.floor.is_none_or(|floor| record.index > floor)));
@@ -338,11 +362,13 @@ impl SledLog {
 
     fn load_all(&mut self) -> Result<Loaded, DiskError> {
         let meta = self.load_meta()?;
+
         let mut records = Vec::new();
         for pair in self.log.clone().iter() {
             let (key, value) = pair.map_err(|error| self.error("read", error))?;
             self.load_key(&key, &value, &mut records)?;
         }
+
         let recorded = self.recorded.take().unwrap_or_else(|| self.sums.extent());
         self.sums = RunningChecksums::of(&records, recorded).map_err(|what| self.corrupt(what))?;
         Ok(Loaded { records, meta })
@@ -350,16 +376,19 @@ impl SledLog {
 
     fn load_meta(&mut self) -> Result<BTreeMap<MetaKey, Bytes>, DiskError> {
         let get = |name: &str| self.meta.get(name).map_err(|error| self.error("read", error));
+
         let mut meta = BTreeMap::new();
         for key in MetaKey::ALL {
             if let Some(value) = get(meta_name(key))? {
                 meta.insert(key, Bytes::copy_from_slice(&value));
             }
         }
+
         if let Some(floor) = get(FLOOR)? {
             let floor = floor.as_ref().try_into().map_err(|_| self.corrupt("the purge floor"))?;
             self.floor = Some(u64::from_be_bytes(floor));
         }
+
         Ok(meta)
     }
 }
@@ -378,6 +407,7 @@ impl Drop for SledLog {
             drop(log.db.flush());
             file.sync_all().map_err(cannot("sync", &log.path))
         });
+
         if let Err(error) = ended {
             let cause = std::error::Error::source(&error).map(ToString::to_string);
             tracing::warn!(%error, cause, "cannot close the log cleanly");
@@ -397,9 +427,11 @@ impl LogBackend for SledLog {
         {
             return Err(self.corrupt(format!("entry {} was purged and is appended again", first.index)));
         }
+
         for record in records {
             self.sums.push(record);
         }
+
         let mut batch = sled::Batch::default();
         let mut rest = records;
         while let Some(first) = rest.first() {
@@ -410,6 +442,7 @@ impl LogBackend for SledLog {
             }
             rest = &rest[count..];
         }
+
         self.delete_later(&mut batch);
         self.apply(batch)
     }
@@ -419,6 +452,7 @@ impl LogBackend for SledLog {
         // than recorded, never fewer.
         self.sums.truncate(from);
         self.put_extent(&[])?;
+
         let mut batch = sled::Batch::default();
         self.cut_chunk(from, &mut batch)?;
         for (first, chunk) in self.chunks.split_off(&from) {
@@ -426,6 +460,7 @@ impl LogBackend for SledLog {
                 batch.remove(&key(first, part));
             }
         }
+
         self.apply(batch)
     }
 
@@ -434,10 +469,12 @@ impl LogBackend for SledLog {
         self.floor = Some(floor);
         self.sums.purge(floor);
         self.put_extent(&[(FLOOR, &floor.to_be_bytes())])?;
+
         while let Some(chunk) = self.chunks.first_entry().filter(|chunk| chunk.get().last <= floor) {
             let (first, chunk) = chunk.remove_entry();
             self.to_delete.extend((0..chunk.parts).map(|part| key(first, part)));
         }
+
         Ok(())
     }
 
@@ -448,10 +485,12 @@ impl LogBackend for SledLog {
     fn sync(&mut self) -> Result<(), DiskError> {
         let number = self.sync_marker.newest() + 1;
         self.put_extent(&[(SYNC, &number.to_le_bytes())])?;
+
         self.db.flush().map_err(|error| self.error("flush", error))?;
         if !on(Fault::SyncSkipped) {
             (self.syncer)().map_err(cannot("sync", &self.path))?;
         }
+
         self.sync_marker.advance()
     }
 
@@ -469,6 +508,7 @@ impl LogBackend for SledLog {
 fn newest_sync(path: &Path, meta: &sled::Tree) -> Result<(u64, Option<LogRange>), DiskError> {
     let get = |key| meta.get(key).map_err(|error| sled_error(path, "read", error));
     let Some(stored) = get(SYNC)? else { return Ok((0, None)) };
+
     let number =
         stored.as_ref().try_into().map_err(|_| DiskError::corrupt(path, "the number of the last sync"))?;
     let number = u64::from_le_bytes(number);
@@ -550,6 +590,7 @@ fn remove_unfinished_snapshots(path: &Path) -> Result<(), DiskError> {
             fs::remove_file(&file).map_err(cannot("remove", &file))?;
         }
     }
+
     Ok(())
 }
 

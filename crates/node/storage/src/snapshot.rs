@@ -114,6 +114,7 @@ impl SnapshotFile {
     fn moved_to(&self, path: &Path) -> Result<Self, DiskError> {
         let Open { file, bytes, body_from, meta, .. } = &*self.0;
         let file = file.try_clone().map_err(cannot("open", path))?;
+
         let temporary = AtomicBool::new(false);
         let path = path.to_path_buf();
         Ok(Self(Arc::new(Open {
@@ -131,6 +132,7 @@ impl SnapshotFile {
         let file = File::open(path).map_err(cannot("open", path))?;
         let bytes = file.metadata().map_err(cannot("inspect", path))?.len();
         let (meta, body_from) = check(path, &file, bytes)?;
+
         let temporary = AtomicBool::new(temporary);
         Ok(Self(Arc::new(Open {
             path: path.to_path_buf(),
@@ -159,6 +161,7 @@ impl Read for Section {
             *self.open.read_error.lock() = Some(DiskError::io(&self.open.path, "read", error));
             return Err(copy);
         }
+
         self.at += length as u64;
         Ok(length)
     }
@@ -186,6 +189,7 @@ impl SnapshotStore {
     /// an error.
     pub fn open(folder: &Path) -> Result<Self, DiskError> {
         create_dir(folder)?;
+
         let mut names = Vec::new();
         for entry in fs::read_dir(folder).map_err(cannot("list", folder))? {
             let path = entry.map_err(cannot("list", folder))?.path();
@@ -196,11 +200,13 @@ impl SnapshotStore {
             }
         }
         names.sort();
+
         let mut read_error = None;
         let newest =
             names.iter().rev().find_map(|path| open_or_log(path, &mut read_error).transpose()).transpose()?;
         metrics::gauge!(names::RAFT_SNAPSHOT_BYTES)
             .set(newest.as_ref().map_or(0.0, |newest| newest.bytes() as f64));
+
         let kept = Mutex::new(RetainedSnapshots { newest, former: None });
         let store = Store {
             folder: folder.to_path_buf(),
@@ -231,12 +237,14 @@ impl SnapshotStore {
         encode: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> Result<SnapshotFile, DiskError> {
         let started = Instant::now();
+
         let (path, file) = self.create()?;
         let written = write_file(file, meta, &mut self.0.compressor.lock(), encode);
         let written = written.map_err(cannot("write the snapshot", &path));
         let file = written.and_then(|()| SnapshotFile::open(&path, true)).inspect_err(|_| {
             let _ = fs::remove_file(&path);
         })?;
+
         let adopted = self.adopt(&file)?;
         metrics::histogram!(names::RAFT_SNAPSHOT_WRITE_SECONDS).record(started.elapsed());
         Ok(adopted)
@@ -260,6 +268,7 @@ impl SnapshotStore {
         } else {
             snapshot.clone()
         };
+
         kept.take(&placed);
         self.remove_all_but(&kept)?;
         Ok(placed)
@@ -326,6 +335,7 @@ impl IncomingSnapshot {
         if self.written > self.expected {
             return Err(DiskError::corrupt(&self.path, "the sender sent more bytes than announced"));
         }
+
         match &mut self.file {
             Some(file) => file.write_all(part).map_err(cannot("write", &self.path)),
             None => Ok(()),
@@ -337,9 +347,11 @@ impl IncomingSnapshot {
         if self.written != self.expected {
             return Err(DiskError::corrupt(&self.path, "the sender sent fewer bytes than announced"));
         }
+
         if let Some(file) = &self.file {
             file.finish().map_err(cannot("sync", &self.path))?;
         }
+
         let checked = SnapshotFile::open(&self.path, true)?;
         // From now on, the `SnapshotFile` removes the file.
         self.file = None;
@@ -406,6 +418,7 @@ impl Write for IncrementalSyncFile {
             self.file.sync_data()?;
             self.unsynced = 0;
         }
+
         Ok(count)
     }
 
@@ -442,15 +455,18 @@ fn write_file(
 ) -> io::Result<()> {
     let file = BufWriter::with_capacity(BUFFER_BYTES, IncrementalSyncFile::new(file));
     let mut out = Checksummed { to: file, crc: 0, bytes: 0 };
+
     let meta = to_bytes(meta);
     out.write_all(&MAGIC)?;
     out.write_all(&VERSION.to_le_bytes())?;
     out.write_all(&(meta.len() as u32).to_le_bytes())?;
     out.write_all(&meta)?;
+
     let mut body = zstd::stream::write::Encoder::with_context(&mut out, compressor);
     body.set_parameter(CParameter::CompressionLevel(ZSTD_LEVEL))?;
     encode(&mut body)?;
     body.finish()?;
+
     let mut trailer = out.bytes.to_le_bytes().to_vec();
     trailer.extend_from_slice(&out.crc.to_le_bytes());
     trailer.extend_from_slice(&TRAILER_MAGIC);
@@ -465,11 +481,13 @@ fn check(path: &Path, file: &File, bytes: u64) -> Result<(SnapshotMeta, u64), Di
     let wrong = |what: &str| DiskError::corrupt(path, what);
     let content = bytes.checked_sub(TRAILER_BYTES).filter(|content| *content >= HEAD_BYTES);
     let content = content.ok_or_else(|| wrong("too short for a snapshot"))?;
+
     let mut head = [0; HEAD_BYTES as usize];
     file.read_exact_at(&mut head, 0).map_err(cannot("read", path))?;
     if head[..8] != MAGIC {
         return Err(wrong("it is not a snapshot"));
     }
+
     check_trailer(path, file, content)?;
     match u32::from_le_bytes([head[8], head[9], head[10], head[11]]) {
         1 => meta_of_version_1(path, file, &head, content),
@@ -489,6 +507,7 @@ fn meta_of_version_1(
     if meta_bytes > META_BYTES_MAX || body_from > content {
         return Err(wrong("the meta data is too long"));
     }
+
     let mut meta = vec![0; meta_bytes as usize];
     file.read_exact_at(&mut meta, HEAD_BYTES).map_err(cannot("read", path))?;
     let meta = from_bytes(&meta, "snapshot meta data").map_err(|error| wrong(&error.to_string()))?;
@@ -498,9 +517,11 @@ fn meta_of_version_1(
 fn check_trailer(path: &Path, file: &File, content: u64) -> Result<(), DiskError> {
     let mut trailer = [0; TRAILER_BYTES as usize];
     file.read_exact_at(&mut trailer, content).map_err(cannot("read", path))?;
+
     let mut expected = content.to_le_bytes().to_vec();
     expected.extend_from_slice(&checksum(file, content).map_err(cannot("read", path))?.to_le_bytes());
     expected.extend_from_slice(&TRAILER_MAGIC);
+
     if trailer[..] != expected[..] {
         return Err(DiskError::corrupt(path, "the checksum does not match"));
     }
@@ -511,12 +532,14 @@ fn checksum(file: &File, bytes: u64) -> io::Result<u32> {
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut crc = 0;
     let mut at = 0;
+
     while at < bytes {
         let length = (bytes - at).min(BUFFER_BYTES as u64) as usize;
         file.read_exact_at(&mut buffer[..length], at)?;
         crc = crc32c::crc32c_append(crc, &buffer[..length]);
         at += length as u64;
     }
+
     Ok(crc)
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn finish(runtime: Runtime, mut docker: DockerInfo) -> ContainerInfo 
             ..ContainerInfo::default()
         };
     }
+
     ContainerInfo { r#type: Type::Mesos.into(), ..ContainerInfo::default() }
 }
 
@@ -69,6 +70,7 @@ pub(crate) fn image(field: &Field, draft: &mut Draft) {
     if !name.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_./:@[]".contains(letter)) {
         field.error(format!("{name:?} is not the name of an image"));
     }
+
     draft.runtime = Runtime::Docker;
     draft.docker.image = name;
 }
@@ -78,6 +80,7 @@ pub(crate) fn pull_policy(field: &Field, draft: &mut Draft) {
     let policy = field.text().unwrap_or_default();
     let is_periodic =
         ["daily", "weekly", "refresh"].contains(&policy.as_str()) || policy.starts_with("every_");
+
     match policy.as_str() {
         "missing" | "if_not_present" => {}
         "build" => field.remark("`build` means `missing`, because Mesarch builds no images"),
@@ -147,6 +150,7 @@ pub(crate) fn security(field: &Field) -> Vec<String> {
         }
         Some(text)
     };
+
     field.items().iter().filter_map(option).collect()
 }
 
@@ -155,12 +159,14 @@ pub(crate) fn devices(field: &Field) -> Vec<String> {
         if !item.is_mapping() {
             return item.text();
         }
+
         let mut fields = item.mapping();
         let source = fields.require("source").text();
         let target = fields.take("target").text().or(source.clone());
         let permissions = fields.take("permissions").text().unwrap_or_else(|| "rwm".to_owned());
         Some(format!("{}:{}:{permissions}", source?, target?))
     };
+
     field.items().iter().filter_map(device).collect()
 }
 
@@ -173,6 +179,7 @@ pub(crate) fn hosts(field: &Field) -> Vec<String> {
     } else {
         field.texts()
     };
+
     let convert = |text: &String| match text.split_once(['=', ':']) {
         Some((host, address)) if !address.is_empty() => {
             Some(format!("{host}:{}", address.trim_matches(['[', ']'])))
@@ -190,13 +197,16 @@ pub(crate) fn ulimits(field: &Field) -> Vec<String> {
         if !ULIMITS.split(' ').any(|known| known == name) {
             entry.error(format!("expected one of: {ULIMITS}"));
         }
+
         if entry.is_set() && !entry.is_mapping() {
             return Some(format!("{name}={}", number(entry)?));
         }
+
         let mut limits = entry.mapping();
         let soft = number(limits.require("soft"));
         let hard = number(limits.require("hard"));
         Some(format!("{name}={}:{}", soft?, hard?))
     };
+
     field.entries().into_iter().filter_map(convert).collect()
 }

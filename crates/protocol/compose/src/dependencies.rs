@@ -62,6 +62,7 @@ pub(crate) fn resolve(fields: &BTreeMap<&str, Field>, drafts: &mut BTreeMap<Stri
         let dependencies = std::mem::take(&mut draft.relations.dependencies);
         edges.extend(dependencies.into_iter().map(|(other, dependency)| (name.clone(), other, dependency)));
     }
+
     for (name, other, dependency) in edges {
         let Some(target) = drafts.get_mut(&other) else {
             if !dependency.is_optional {
@@ -69,12 +70,14 @@ pub(crate) fn resolve(fields: &BTreeMap<&str, Field>, drafts: &mut BTreeMap<Stri
             }
             continue;
         };
+
         target.service.aliases.extend(dependency.aliases);
         target.relations.is_awaited |= dependency.condition == Condition::Completed;
         if let Some(draft) = drafts.get_mut(&name) {
             draft.service.depends_on.insert(other, dependency.condition.into());
         }
     }
+
     for name in drafts.keys() {
         if let Some(cycle) = chain(drafts, name, name, &mut BTreeSet::new()) {
             fields[name.as_str()].get("depends_on").error(format!("the dependencies form a cycle: {cycle}"));

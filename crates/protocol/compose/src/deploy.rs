@@ -122,6 +122,7 @@ pub(crate) fn finish(field: &Field, draft: &mut Draft) {
     if draft.service.is_global && draft.service.replicas.is_some() {
         field.error("a global service has one instance on every agent; remove `replicas` and `scale`");
     }
+
     let has_schedule = field.get("x-mesarch.schedule").is_set();
     if !has_schedule {
         for path in ["x-mesarch.time_zone", "x-mesarch.overlap", "x-mesarch.start_within"] {
@@ -150,6 +151,7 @@ fn finish_job(field: &Field, draft: &mut Draft) {
     if draft.restart == Some(Restart::Always) {
         field.get("restart").error("a job ends after its success; write on-failure, or remove this field");
     }
+
     field.get("x-mesarch.replace_unhealthy_after").ignore("the check of a job stops nothing; use `timeout`");
     draft.service.job = Some(draft.job.clone());
 }
@@ -195,6 +197,7 @@ fn attribute(name: &str) -> Option<String> {
     if BUILT_IN_ATTRIBUTES.contains(&name) {
         return Some(name.to_owned());
     }
+
     let label = LABEL_PREFIXES.into_iter().find_map(|prefix| name.strip_prefix(prefix));
     label.filter(|label| !label.is_empty()).map(str::to_owned)
 }
@@ -205,6 +208,7 @@ fn spread(item: &Field) -> Option<String> {
     if ["node.id", "node.hostname"].contains(&normalize_key(&field.text()?).as_str()) {
         return None;
     }
+
     field.parse("node.labels.NAME", |key| attribute(&normalize_key(key)))
 }
 
@@ -213,6 +217,7 @@ fn constraint(item: &Field) -> Option<AttributeConstraint> {
         item.remark("node.role is ignored, because only agents run tasks");
         return None;
     }
+
     let expected = "node.hostname, node.id, node.platform.os, node.platform.arch or node.labels.NAME, \
                     then == or !=, and a value";
     item.parse(expected, parse_constraint)
@@ -221,6 +226,7 @@ fn constraint(item: &Field) -> Option<AttributeConstraint> {
 fn parse_constraint(text: &str) -> Option<AttributeConstraint> {
     let (name, value) = text.split_once("==").or(text.split_once("!="))?;
     let value = Some(value.trim()).filter(|value| !value.is_empty())?.to_owned();
+
     let predicate = if text.contains("==") {
         Predicate::TextEquals(TextEquals { value })
     } else {
@@ -230,6 +236,7 @@ fn parse_constraint(text: &str) -> Option<AttributeConstraint> {
         "node.hostname" => Selector::PseudoattributeType(PseudoattributeType::Hostname.into()),
         name => Selector::AttributeName(attribute(name)?),
     };
+
     Some(AttributeConstraint {
         selector: attribute_constraint::Selector { selector: Some(selector) },
         predicate: attribute_constraint::Predicate { predicate: Some(predicate) },
@@ -244,5 +251,6 @@ pub(crate) fn platform(field: &Field, draft: &mut Draft) {
         Some("arm64" | "aarch64") => "aarch64",
         _ => return field.ignore("an agent pulls the image for its own processor"),
     };
+
     draft.service.constraints.extend(parse_constraint(&format!("node.platform.arch == {architecture}")));
 }

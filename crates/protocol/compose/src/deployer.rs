@@ -42,12 +42,14 @@ impl Deployer {
         if self.allowed_files.iter().any(|allowed| file.starts_with(allowed)) {
             return Ok(());
         }
+
         let Ok(relative) = file.strip_prefix(project) else {
             return Err(file_refusal(file, "is outside of the folder of the Compose file"));
         };
         if relative.iter().any(|part| part == ".git") {
             return Err(file_refusal(file, "belongs to Git, which may keep credentials there"));
         }
+
         let is_hidden = relative.to_string_lossy().starts_with('.') && relative != Path::new(".env");
         let is_nested = file.parent() != Some(project);
         if self.home.starts_with(project) && (is_hidden || is_nested) {
@@ -56,6 +58,7 @@ impl Deployer {
                 "may be private, because the Compose file is in or above your home folder",
             ));
         }
+
         Ok(())
     }
 

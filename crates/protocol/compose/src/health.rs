@@ -82,6 +82,7 @@ fn test(field: &Field, draft: &mut Draft) {
         draft.check.command = Some(shell_command(field.text()));
         return;
     }
+
     match &field.words().unwrap_or_default()[..] {
         [kind] if kind == "NONE" => draft.service.disable_check = true,
         [kind, rest @ ..] if kind == "CMD" && !rest.is_empty() => {
@@ -107,25 +108,30 @@ pub(crate) fn finish(
     if check.timing.grace_period_seconds.is_some_and(|period| period > seconds(deadline_ms)) {
         healthcheck.warn("`start_period` is longer than `x-mesarch.deadline`, after which a rollout fails");
     }
+
     if service.disable_check {
         extension.refuse("conflicts with the disabled `healthcheck`");
         return None;
     }
+
     let timing = HealthCheck { delay_seconds: Some(0.0), ..check.timing.clone() };
     if check.command.is_some() {
         extension.refuse("conflicts with `healthcheck.test`; remove one of them");
         let timing = COMPOSE_TIMING.fill(timing);
         return Some(HealthCheck { r#type: Some(Type::Command.into()), command: check.command, ..timing });
     }
+
     let mut first_port = service.ports.iter().find(|port| !port.is_udp).map(|port| port.target);
     if first_port.is_none() && runtime == Runtime::Docker {
         first_port = service.exposed_ports.iter().find(|range| !range.is_udp).map(|range| range.first);
     }
+
     let is_job = service.job.is_some();
     if extension.is_set() {
         let defaults = if is_job { COMPOSE_TIMING } else { SERVICE_TIMING };
         return port_check(&extension, check, first_port, defaults.fill(timing));
     }
+
     match first_port {
         _ if !healthcheck.is_set() => None,
         Some(port) if is_job => Some(tcp_check(port, COMPOSE_TIMING.fill(timing))),
@@ -151,10 +157,12 @@ fn port_check(
     if !field.get("port").is_set() && first_port.is_none() {
         field.error("needs `port`, because the service has no TCP port");
     }
+
     let port = check.port.or(first_port)?;
     if check.is_tcp {
         return Some(tcp_check(port, timing));
     }
+
     let http = Some(HttpCheckInfo { port, path: check.path, ..HttpCheckInfo::default() });
     Some(HealthCheck { r#type: Some(Type::Http.into()), http, ..timing })
 }

@@ -60,12 +60,14 @@ pub(crate) fn declarations(field: &Field) -> ExternalNetworks {
     if entries.len() > 1 {
         field.remark("all services of a stack reach each other; only separate stacks keep them apart");
     }
+
     let mut external = ExternalNetworks::new();
     for (key, entry) in entries {
         let declaration: Declaration = entry.read(NETWORK);
         if !declaration.is_external {
             continue;
         }
+
         let name = declaration.name.unwrap_or_else(|| key.to_owned());
         if name == "host" {
             entry.ignore("only `network_mode: host` gives a container the agent's network");
@@ -119,6 +121,7 @@ pub(crate) fn attachments(field: &Field, draft: &mut Draft) {
         draft.network_keys = field.texts();
         return;
     }
+
     for (key, entry) in field.entries() {
         draft.network_keys.push(key.to_owned());
         entry.mapping().read(ATTACHMENT, draft);
@@ -146,6 +149,7 @@ pub(crate) fn mode(field: &Field, draft: &mut Draft) {
         field.error(NO_SIDECARS);
         return;
     }
+
     let modes: &[(&str, Network)] = match draft.runtime {
         Runtime::Docker => &[
             ("bridge", Network::Bridge),
@@ -167,6 +171,7 @@ pub(crate) fn host_name(field: &Field, draft: &mut Draft) {
     if field.text().is_some_and(|name| name.contains("{{")) {
         field.remark("other containers cannot resolve a name with a template; `tasks.SERVICE` has the addresses of the instances");
     }
+
     let name = field.text().filter(|name| name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label));
     draft.service.aliases.extend(name);
 }
@@ -178,6 +183,7 @@ pub(crate) fn external_links(field: &Field, draft: &mut Draft) {
         let (_, name) = service.split_once('/')?;
         Some((alias.unwrap_or(name).to_owned(), service.to_owned()))
     };
+
     for item in field.items() {
         let Some((alias, service)) = item.parse("STACK/SERVICE or STACK/SERVICE:ALIAS", link) else {
             continue;

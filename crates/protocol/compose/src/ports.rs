@@ -55,6 +55,7 @@ pub(crate) fn read(field: &Field, draft: &mut Draft) {
         ));
         return;
     }
+
     draft.service.ports = items.iter().flat_map(Item::ports).collect();
 }
 
@@ -67,6 +68,7 @@ pub(crate) fn expose(field: &Field, draft: &mut Draft) {
         if !draft.service.exposed_ports.contains(&range) {
             draft.service.exposed_ports.push(range);
         }
+
         if draft.service.exposed_ports.len() > PORTS_MAX {
             field.error(format!("has more than {PORTS_MAX} items; join them to ranges such as 70-79"));
             return;
@@ -84,12 +86,14 @@ fn item(field: &Field) -> Option<Item> {
         field
             .parse("a port such as 3000, 80:3000, 127.0.0.1:80:3000, 53:53/udp or 70-79:70-79", short_item)?
     };
+
     if item.published.last != 0 && item.published.count() != item.target.count() {
         if item.target.count() > 1 {
             return field.fail("the two ranges must have the same length");
         }
         field.remark("a range with one target publishes only its first port, which leads to all instances");
     }
+
     Some(item)
 }
 
@@ -157,6 +161,7 @@ pub(crate) fn finish(service: &Field, draft: &mut Draft) {
     let has_mode =
         |network: Network| draft.runtime == Runtime::Docker && draft.docker.network == Some(network.into());
     let is_on_host = has_mode(Network::Host);
+
     if has_mode(Network::None) {
         field.refuse("conflicts with `network_mode: none`; remove one of them");
     }
@@ -173,6 +178,7 @@ pub(crate) fn finish(service: &Field, draft: &mut Draft) {
         if is_on_host && port.published != 0 {
             field.remark("with `network_mode: host`, the program must listen on $PORT0, $PORT1, …");
         }
+
         let number = port.host.max(port.published);
         if number == 0 || published.insert((number, port.is_udp)) {
             draft.service.ports.push(port);

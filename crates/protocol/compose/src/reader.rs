@@ -60,6 +60,7 @@ impl Reader {
     /// Returns the value of a variable in the deployer's environment, or else in `.env`.
     pub(crate) fn variable(&self, name: &str) -> Result<Option<&String>, String> {
         let Some(value) = self.deployer.environment.get(name) else { return Ok(self.dotenv.get(name)) };
+
         // Each check reads the whole value.
         if !self.taken_variables.borrow().contains(name) {
             self.charge(value.len())?;
@@ -95,21 +96,25 @@ impl Reader {
     /// that must contain it.
     fn load(&self, project: &Path, path: &Path, bytes_max: usize) -> Result<(PathBuf, Vec<u8>), String> {
         self.charge(FILE_COST_BYTES)?;
+
         // Opening a named pipe would block.
         if !fs::metadata(path).map_err(|error| error.to_string())?.is_file() {
             return Err("not a regular file".to_owned());
         }
+
         let file = File::open(path).map_err(|error| error.to_string())?;
         // Another user may replace a link at any time, so only the open file has a reliable location.
         let location = fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))
             .map_err(|error| format!("cannot find the location of the file in /proc: {error}"))?;
         self.deployer.check_location(project, &location)?;
+
         let mut data = Vec::new();
         file.take(bytes_max as u64 + 1).read_to_end(&mut data).map_err(|error| error.to_string())?;
         self.charge(data.len())?;
         if data.len() > bytes_max {
             return Err(format!("the file is larger than {} MiB", bytes_max >> 20));
         }
+
         self.deployer.check_content(&location, &data)?;
         Ok((location, data))
     }
@@ -126,6 +131,7 @@ impl Reader {
         let mut tree = Tree { root, entries: Vec::new(), bytes: 0 };
         self.list(&mut tree, "", 0)?;
         let mut entries = tree.entries;
+
         let root_location = root.canonicalize().map_err(|error| format!("{}: {error}", root.display()))?;
         for entry in entries.iter_mut().filter(|entry| entry.kind != Kind::Folder) {
             let path = below(root, &entry.path);
@@ -136,6 +142,7 @@ impl Reader {
             let listed = if location.starts_with(&root_location) { root_location.clone() } else { location };
             self.taken_files.borrow_mut().insert(listed);
         }
+
         Ok(entries)
     }
 
@@ -145,6 +152,7 @@ impl Reader {
         let path = below(tree.root, name);
         let failed = |error: &dyn Display| format!("{}: {error}", path.display());
         self.charge(FILE_COST_BYTES)?;
+
         let metadata = fs::metadata(&path).map_err(|error| failed(&error))?;
         let data_bytes = if metadata.is_file() { metadata.len() } else { 0 };
         tree.bytes = tree.bytes.saturating_add(data_bytes).saturating_add(ENTRY_BYTES as u64);
@@ -156,16 +164,19 @@ impl Reader {
             );
             return Err(format!("{}: has more than {limit}", tree.root.display()));
         }
+
         if depth > FOLDER_DEPTH_MAX || name.len() > PATH_BYTES_MAX {
             return Err(failed(&format!(
                 "is more than {FOLDER_DEPTH_MAX} levels deep, or {PATH_BYTES_MAX} bytes long"
             )));
         }
+
         if !metadata.is_dir() {
             let kind = if metadata.permissions().mode() & 0o100 == 0 { Kind::File } else { Kind::Program };
             tree.entries.push(Entry { path: name.to_owned(), kind, data: Vec::new() });
             return Ok(());
         }
+
         tree.entries.push(Entry::folder(name));
         let mut children = Vec::new();
         for child in
@@ -174,16 +185,19 @@ impl Reader {
             let child = child.map_err(|error| failed(&error))?.file_name();
             children.push(child.into_string().map_err(|_| failed(&"has a name that is not UTF-8"))?);
         }
+
         if !children.is_empty() {
             let checked =
                 canonical(&path).and_then(|location| self.deployer.check_location(&self.project, &location));
             checked.map_err(|error| failed(&error))?;
         }
+
         children.sort();
         for child in children {
             let child = if name.is_empty() { child } else { format!("{name}/{child}") };
             self.list(tree, &child, depth + 1)?;
         }
+
         Ok(())
     }
 
@@ -232,6 +246,7 @@ impl Reader {
         if self.has_errors() {
             return Err(self.into_errors());
         }
+
         for (file, (line, names)) in self.unset_variables.take() {
             let names = Vec::from_iter(names).join(", ");
             let message = format!(
@@ -243,6 +258,7 @@ impl Reader {
             let message = format!("{}: {remark}", Vec::from_iter(names).join(", "));
             push(&self.warnings, Diagnostic { file: self.path.clone(), line: 0, message });
         }
+
         let mut files = self.taken_files.take();
         for location in self.compose_files.iter().filter_map(|file| file.canonicalize().ok()) {
             files.remove(&location);
@@ -253,6 +269,7 @@ impl Reader {
             inside.unwrap_or(file).to_owned()
         };
         let files = files.iter().map(relative).collect();
+
         Ok(ComposeFile {
             name,
             definition,

@@ -74,6 +74,7 @@ fn megabytes(field: &Field) -> Option<f64> {
     if field.expanded()?.text == "0" {
         return None;
     }
+
     match field.bytes()? {
         bytes @ ..MEGABYTE => field.fail(format!("{bytes} bytes are less than 1M; add a unit, as in 512M")),
         bytes => Some(bytes.div_ceil(MEGABYTE) as f64),
@@ -131,6 +132,7 @@ fn generic_resources(field: &Field, draft: &mut Draft) {
         let kind = fields.require("kind").text();
         let value = fields.require("value").number(0..=COUNT_MAX);
         let Some((kind, value)) = kind.zip(value).filter(|(_, value)| *value > 0) else { continue };
+
         // These are the usual names in Swarm.
         let is_gpu = ["gpu", "nvidia-gpu"].contains(&kind.to_lowercase().as_str());
         let name = if is_gpu { "gpus".to_owned() } else { kind };
@@ -149,6 +151,7 @@ pub(crate) fn finish(service: &Field, resources: Resources, task: &mut TaskInfo)
         task.limits.extend(limit.map(|value| (name.to_owned(), value::Scalar { value })));
         reservations.extend(reservation.map(|value| (name.to_owned(), value)));
     }
+
     task.resources.extend(reservations.into_iter().chain(resources.counts).map(|(name, value)| Resource {
         name,
         r#type: value::Type::Scalar.into(),

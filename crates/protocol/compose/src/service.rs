@@ -270,6 +270,7 @@ fn plain_command(fields: &mut Mapping) -> CommandInfo {
     let command = fields.take("command");
     let build = fields.take("build");
     build.refuse("Mesarch builds no images; push the image to a registry, and name it in `image`");
+
     if !command.is_set() && !build.is_set() {
         fields.field.error("needs `image` or `command`");
     }

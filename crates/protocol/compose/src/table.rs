@@ -63,6 +63,7 @@ impl Mapping<'_> {
             if !field.is_set() {
                 continue;
             }
+
             match row.rule {
                 Rule::Text(_) if field.expanded().is_none_or(|value| value.text.is_empty()) => {}
                 Rule::Read(read) | Rule::Text(read) => read(&field, target),

@@ -46,6 +46,7 @@ impl Expansion<'_> {
         if depth > DEPTH_MAX {
             return Err(format!("variables are nested more than {DEPTH_MAX} levels deep"));
         }
+
         while let Some((before, after)) = rest.split_once('$') {
             self.result.text += before;
             let expression;
@@ -55,6 +56,7 @@ impl Expansion<'_> {
                 }
                 None => split_name(after),
             };
+
             if rest.len() == after.len() {
                 self.result.text.push('$');
                 rest = rest.strip_prefix('$').unwrap_or(rest);
@@ -62,20 +64,24 @@ impl Expansion<'_> {
                 self.push_variable(expression, depth)?;
             }
         }
+
         self.result.text += rest;
         Ok(())
     }
 
     fn push_variable(&mut self, expression: &str, depth: usize) -> Result<(), String> {
         const EXPECTED: &str = "expected ${NAME}, ${NAME:-default}, ${NAME:+other} or ${NAME:?error}; write $$ for a dollar sign";
+
         self.result.has_variable = true;
         let (name, modifier) = split_name(expression);
         if name.is_empty() || modifier == ":" {
             return Err(EXPECTED.to_owned());
         }
+
         let value = self.reader.variable(name)?.or(self.scopes.iter().find_map(|scope| scope.get(name)));
         let value = value.filter(|value| !(value.is_empty() && modifier.starts_with(':')));
         let mut operand = modifier.strip_prefix(':').unwrap_or(modifier).chars();
+
         match (operand.next(), value) {
             (None | Some('-' | '?'), Some(value)) => {
                 self.reader.charge(value.len())?;

@@ -106,9 +106,11 @@ pub(crate) fn parse(text: &str, origin: Rc<Origin>) -> Result<Node, Error> {
     let place = Place { origin: origin.clone(), line: 0 };
     let mut builder =
         Builder { parser: Parser::new_from_str(text), origin, anchors: BTreeMap::new(), nodes: 0 };
+
     let Some(root) = builder.node(0)? else {
         return Ok(Node { place, value: Rc::new(Value::Null), tag: Tag::Merge, height: 0 });
     };
+
     match builder.node(0)? {
         Some(second) => Err((second.place.line, "a file can have only one YAML document".to_owned())),
         None => Ok(root),
@@ -133,6 +135,7 @@ impl Builder<'_> {
             let (event, span) =
                 parsed.map_err(|error| (error.marker().line(), format!("invalid YAML: {}", error.info())))?;
             let line = span.start.line();
+
             let tag_name = match &event {
                 Event::Scalar { tag: Some(tag), .. }
                 | Event::SequenceStart { tag: Some(tag), .. }
@@ -140,6 +143,7 @@ impl Builder<'_> {
                 _ => None,
             };
             let tag = parse_tag(tag_name.as_deref()).map_err(|message| (line, message))?;
+
             let (value, anchor) = match event {
                 Event::Alias { anchor_id, .. } => {
                     let anchor = self.anchors.get(&anchor_id).cloned();
@@ -163,6 +167,7 @@ impl Builder<'_> {
                 Event::SequenceEnd { .. } | Event::MappingEnd { .. } => break,
                 _ => continue,
             };
+
             let height = match &value {
                 Value::List(items) => items.iter().map(|item| item.height + 1).max(),
                 Value::Mapping(entries) => entries.values().map(|entry| entry.height + 1).max(),
@@ -173,6 +178,7 @@ impl Builder<'_> {
             if anchor != 0 {
                 self.anchors.insert(anchor, (node.clone(), self.nodes - nodes_before));
             }
+
             return Ok(Some(node));
         }
         Ok(None)
@@ -191,6 +197,7 @@ impl Builder<'_> {
         if depth > DEPTH_MAX {
             return Err((line, format!("values are nested more than {DEPTH_MAX} levels deep")));
         }
+
         Ok(())
     }
 }
@@ -214,6 +221,7 @@ fn mapping(children: &[Node]) -> Result<Value, Error> {
             _ => return Err((line, format!("a key must be a text of at most {KEY_BYTES_MAX} bytes"))),
         }
     }
+
     for source in merged {
         let Value::Mapping(defaults) = &*source.value else {
             return Err((source.place.line, "<<: only mappings can be merged".to_owned()));
@@ -222,5 +230,6 @@ fn mapping(children: &[Node]) -> Result<Value, Error> {
             entries.entry(name.clone()).or_insert_with(|| value.clone());
         }
     }
+
     Ok(Value::Mapping(entries))
 }

@@ -71,6 +71,7 @@ impl UsageTable {
         if now.saturating_sub(self.last_sweep) < SWEEP_INTERVAL {
             return;
         }
+
         self.last_sweep = now;
         self.by_principal.retain(|_, usage| {
             let has_requests = Arc::strong_count(&usage.requests) > 1;
@@ -154,6 +155,7 @@ impl Admission {
         let (Some(identity), Some(files)) = (&self.identity, &self.options.https_certificate) else {
             return std::future::pending().await;
         };
+
         let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
         let mut was_covered = false;
         loop {
@@ -164,10 +166,12 @@ impl Admission {
                 );
             }
             was_covered = covered.is_some();
+
             match &mut hangups {
                 Some(hangups) => drop(tokio::time::timeout(RELOAD_INTERVAL, hangups.recv()).await),
                 None => tokio::time::sleep(RELOAD_INTERVAL).await,
             }
+
             let identity = identity.clone();
             let files: HttpsCertificate = files.clone();
             let mut reading = tokio::task::spawn_blocking(move || identity.serve_https(&files));
@@ -180,6 +184,7 @@ impl Admission {
                     ),
                 }
             };
+
             if let Ok(Err(error)) = read {
                 tracing::warn!(%error, "cannot read the certificate for HTTPS; the earlier one stays in use");
             }
@@ -200,6 +205,7 @@ impl Admission {
             is_stranger: false,
             owner: None,
         };
+
         let authorization = authorization.map(HeaderValue::as_bytes);
         let realm = match access {
             _ if self.mode == SecurityMode::Off => return Ok(unlimited(Caller::unrestricted())),
@@ -216,16 +222,19 @@ impl Admission {
             }
             EndpointAccess::Realm(realm) | EndpointAccess::Administration(realm) => realm,
         };
+
         // Executors run on the agent's own machine and have no CA.
         let is_executor = || authorization.is_some() && service.is_member(client, authorization);
         if !(self.options.accepts_credential_of(client, self.mode) || is_executor()) {
             return Err(Rejection::NoTls);
         }
+
         let caller = service.authenticate(client, authorization).await;
         let caller = caller.map_err(|error| Rejection::Authentication(realm, error))?;
         if caller.kind == CallerKind::Anonymous {
             metrics::anonymous_request();
         }
+
         let principal = match &caller.kind {
             CallerKind::User(name) => name.clone(),
             CallerKind::Executor(container) => {
@@ -233,6 +242,7 @@ impl Admission {
             }
             CallerKind::Anonymous | CallerKind::Master => return Ok(unlimited(caller)),
         };
+
         let mut admitted = self.count(caller, principal, service.bodies())?;
         if matches!(access, EndpointAccess::Administration(_)) && !admitted.caller.is_admin {
             admitted.bodies = admitted.bodies.only_small();
@@ -271,6 +281,7 @@ impl Admission {
             self.options;
         let now = Millis(self.started.elapsed().as_millis() as u64);
         let per_second = u32::try_from(rate_max).unwrap_or(u32::MAX);
+
         let mut table = self.usage.lock();
         table.sweep_if_due(now, per_second);
         let usage = table.by_principal.entry(principal.clone()).or_insert_with(|| Usage {
@@ -278,12 +289,15 @@ impl Admission {
             requests: Arc::new(Semaphore::new(requests_max as usize)),
             bodies: bodies.with_share(),
         });
+
         if usage.rate.available(now) == 0 {
             return Err(Rejection::Limit(rate_max, "requests per second"));
         }
         usage.rate.spend(1);
+
         let permit = usage.requests.clone().try_acquire_owned();
         let permit = Some(permit.map_err(|_| Rejection::Limit(requests_max, "concurrent requests"))?);
+
         let owner = (!caller.is_admin).then_some(principal);
         Ok(Admitted { caller, bodies: usage.bodies.clone(), permit, is_stranger: false, owner })
     }
@@ -327,10 +341,12 @@ impl Rejection {
                 (RejectReason::Principal, StatusCode::TOO_MANY_REQUESTS, tonic::Code::ResourceExhausted)
             }
         };
+
         metrics::refused(reason);
         if is_grpc {
             return Status::new(code, self.to_string()).into_http();
         }
+
         let mut response = refusal(status, &self.to_string());
         let headers = response.headers_mut();
         match self {

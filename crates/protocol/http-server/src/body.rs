@@ -235,6 +235,7 @@ impl BodyReader {
         } else {
             self.collect(headers, &mut body, max).await
         };
+
         if let Err(error) = &read {
             metrics::refused(error.reason());
             // A client that waits for `100 Continue` has not sent the body, so there is nothing to discard.
@@ -243,6 +244,7 @@ impl BodyReader {
                 discard(body, Instant::now() + self.limits.linger).await;
             }
         }
+
         read
     }
 
@@ -277,6 +279,7 @@ impl BodyReader {
         if encoding == ContentEncoding::Gzip && !self.accepts_gzip {
             return Err(BodyError::UnknownEncoding);
         }
+
         let mut whole = self.receive(body, max).await?;
         if encoding == ContentEncoding::Gzip && !whole.bytes.is_empty() {
             let received = whole.bytes.len();
@@ -290,6 +293,7 @@ impl BodyReader {
             };
             whole.bytes = gunzip(&whole.bytes, reserve).await?;
         }
+
         Ok(whole)
     }
 
@@ -301,6 +305,7 @@ impl BodyReader {
         let mut began = Instant::now();
         let give_up = Instant::now() + limits.wait_max;
         let mut permit = MemoryPermit { reader: self.clone(), bytes: 0 };
+
         // Most bodies arrive in one piece, which is used without a copy.
         let mut first = Bytes::new();
         let mut rest = BytesMut::new();
@@ -312,10 +317,12 @@ impl BodyReader {
             let Some(frame) = frame else { break };
             // Frames without data are trailers, which are ignored.
             let Ok(data) = frame.map_err(|_| BodyError::Broken)?.into_data() else { continue };
+
             let bytes = so_far + data.len();
             if bytes > max {
                 return Err(BodyError::TooLarge { max });
             }
+
             while bytes > limits.small_bytes
                 && let Err(full) = permit.grow(bytes)
             {
@@ -326,6 +333,7 @@ impl BodyReader {
                 // The sender is not slow.
                 began += MEMORY_RETRY_PAUSE;
             }
+
             if so_far == 0 {
                 first = data;
             } else {
@@ -333,6 +341,7 @@ impl BodyReader {
                 rest.extend_from_slice(&data);
             }
         }
+
         let bytes = if rest.is_empty() { first } else { rest.freeze() };
         Ok(BufferedBody { bytes, permit })
     }
@@ -352,9 +361,11 @@ impl MemoryPermit {
         let BodyReader { limits, in_flight, share, .. } = &self.reader;
         self.bytes = bytes;
         metrics::body_bytes().increment(more as f64);
+
         let add = |counter: &AtomicUsize| counter.fetch_add(more, Ordering::Relaxed) + more;
         let total = add(in_flight);
         let own = share.as_deref().map_or(0, add);
+
         // A body of the maximum size must fit, together with its compressed form.
         let share_max = (limits.in_flight_max / 4).max(2 * limits.bytes_max);
         match (own > share_max, total > limits.in_flight_max) {

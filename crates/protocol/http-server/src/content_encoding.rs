@@ -54,6 +54,7 @@ pub(crate) async fn gunzip(
         if count == 0 {
             return Ok(plain.freeze());
         }
+
         reserve(plain.len() + count)?;
         plain.extend_from_slice(&step[..count]);
         tokio::task::yield_now().await;

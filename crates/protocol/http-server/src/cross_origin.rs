@@ -60,6 +60,7 @@ impl CrossOriginPolicy {
         if request.version() < Version::HTTP_2 {
             self.check_host(&authority, is_own_name)?;
         }
+
         let query = request.uri().query().unwrap_or_default();
         if form_urlencoded::parse(query.as_bytes()).any(|(name, _)| name == JSONP) {
             if !self.allow_jsonp {
@@ -69,11 +70,13 @@ impl CrossOriginPolicy {
                 return Ok(());
             }
         }
+
         // The user has followed a link. The other site cannot read the new page.
         let is_navigation = request.headers().get(SEC_FETCH_DEST).is_some_and(|kind| kind == "document");
         if is_page && is_navigation && request.method() == Method::GET {
             return Ok(());
         }
+
         // Browsers send `Sec-Fetch-Site` only to loopback and over TLS. It stays correct behind a proxy that
         // changes `Host`.
         let is_own_page = match (text(&SEC_FETCH_SITE), text(&header::ORIGIN)) {
@@ -97,6 +100,7 @@ impl CrossOriginPolicy {
         if !host.contains('.') || host.parse::<IpAddr>().is_ok() {
             return Ok(());
         }
+
         let name = host.trim_end_matches('.').to_ascii_lowercase();
         let is_allowed = self.allowed_hosts.iter().any(|allowed| is_same_name(allowed, &name));
         if is_allowed || is_own_name(&name) { Ok(()) } else { Err(CrossOriginError::UnknownHost(name)) }

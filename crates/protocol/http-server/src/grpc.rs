@@ -102,6 +102,7 @@ pub(crate) async fn answer(
     let is_counted =
         OPERATOR_CALLS.iter().any(|end| request.uri().path().ends_with(*end)) && !context.caller.is_admin;
     request.extensions_mut().insert(context);
+
     let work = call(services.clone(), &bodies, request).map(|response| {
         if is_counted {
             response.map(|body| Body::new(body.map_frame(|frame| count_unread(&UNREAD, frame))))
@@ -109,12 +110,14 @@ pub(crate) async fn answer(
             response
         }
     });
+
     let Some(deadline) = deadline else { return work.await };
     // Check first: a timer can fire up to one millisecond late, and the call could already have started by
     // then.
     if deadline <= Instant::now() {
         return expired().into_http();
     }
+
     tokio::select! {
         // Check the deadline first each time the future is polled.
         biased;
@@ -156,6 +159,7 @@ async fn call(services: Services, bodies: &BodyReader, request: Request<Incoming
             }
         }
     };
+
     match services.oneshot(request).await {
         Ok(response) => response.map(Body::new),
         Err(never) => {
@@ -197,6 +201,7 @@ fn timeout(text: &str) -> Option<Duration> {
     if !(1..=8).contains(&digits.len()) || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }
+
     let number: u64 = digits.parse().ok()?;
     match unit {
         "H" => Some(Duration::from_secs(number * 3600)),
@@ -321,6 +326,7 @@ where
         let methods = self.methods.clone();
         let mut grpc = Grpc::new(BytesCodec).apply_max_message_size_config(Some(self.call_bytes_max), None);
         let name = request.uri().path().rsplit('/').next().unwrap_or_default();
+
         match S::method(name) {
             Some(Method::Unary(answer)) => {
                 async move { Ok(grpc.unary(Unary { methods, answer }, request).await) }.boxed()
@@ -332,6 +338,7 @@ where
                 let (mut parts, body) = request.into_parts();
                 let mut messages = tonic::Request::new(RequestStream::new(Body::new(body)));
                 *messages.extensions_mut() = std::mem::take(&mut parts.extensions);
+
                 // tonic only writes the response.
                 let mut responses = Some(answer(methods, messages));
                 let service =

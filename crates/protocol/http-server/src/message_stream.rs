@@ -73,6 +73,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for MessageStream<S> {
             self.newest.reader.register(context.waker());
             return Poll::Pending;
         }
+
         Poll::Ready(read)
     }
 }

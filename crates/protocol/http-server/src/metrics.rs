@@ -79,6 +79,7 @@ impl ResponseClass {
                 500.. => Self::ServerError,
             };
         };
+
         match Code::from_bytes(code.as_bytes()) {
             Code::Ok => Self::Ok,
             _ if response.headers().contains_key(LEADER) => Self::Redirect,
@@ -111,6 +112,7 @@ pub(crate) fn begin() {
     metrics::gauge!(names::HTTP_CONNECTIONS).set(0.0);
     metrics::gauge!(names::HTTP_BODY_BYTES).set(0.0);
     metrics::counter!(names::HTTP_CONNECTIONS_REFUSED).increment(0);
+
     for reason in RejectReason::ALL {
         metrics::counter!(names::HTTP_REQUESTS_REFUSED, "reason" => reason.label()).increment(0);
     }

@@ -61,6 +61,7 @@ impl RequestContext {
         } else {
             Consistency::of_query(request.uri().query())
         };
+
         Ok(Self {
             id,
             caller,

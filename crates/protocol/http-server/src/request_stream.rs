@@ -47,10 +47,12 @@ impl RequestStream {
                 Some(Err(_)) | None => return Err(of_body(BodyError::Broken)),
             }
         }
+
         let mut header = &header[..];
         if header.get_u8() != 0 {
             return Err(Status::unimplemented("compressed messages are not supported"));
         }
+
         let bytes = header.get_u32() as usize;
         reader.read_message(Message { stream: self, missing: bytes }, bytes).await.map(Some).map_err(of_body)
     }
@@ -69,6 +71,7 @@ impl RequestStream {
                 None => return Poll::Ready(None),
             }
         }
+
         // A copy, because stored parts of a message would otherwise keep the whole read buffer of the
         // connection.
         let data = Bytes::copy_from_slice(&self.pending[..max.min(self.pending.len())]);
@@ -96,6 +99,7 @@ impl http_body::Body for Message<'_> {
         if missing == 0 {
             return Poll::Ready(None);
         }
+
         let data = ready!(self.stream.poll_up_to(context, missing)).unwrap_or(Err(BodyError::Broken));
         Poll::Ready(Some(data.inspect(|data| self.missing -= data.len()).map(Frame::data)))
     }

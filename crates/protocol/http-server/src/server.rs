@@ -183,11 +183,13 @@ pub struct OutlastsCredential;
 pub fn refusal(status: StatusCode, reason: &str) -> Response<Body> {
     let mut response = Response::new(Body::from(reason.to_owned()));
     *response.status_mut() = status;
+
     let kind = HeaderValue::from_static("text/plain; charset=utf-8");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
         response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
     }
+
     response
 }
 

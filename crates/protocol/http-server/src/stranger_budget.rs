@@ -105,10 +105,12 @@ impl Account {
         if self.is_closed() {
             return;
         }
+
         let number = self.number.get_or_init(|| open.insert(self.evicted.clone()));
         let Some(entry) = open.by_age.get_mut(number) else { return };
         entry.bytes += bytes;
         open.bytes += bytes;
+
         while open.bytes > self.budget.bytes_max || open.by_age.len() > self.budget.connections_max {
             open.evict_oldest();
         }
@@ -119,6 +121,7 @@ impl Account {
         if self.is_closed() {
             return;
         }
+
         let mut open = self.budget.open.lock();
         self.is_closed.store(true, Ordering::Relaxed);
         if let Some(number) = self.number.get() {
@@ -179,11 +182,13 @@ impl Payer {
         if self.account.evicted.is_cancelled() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
+
         if self.debt > 0 && !self.account.is_closed() {
             let permit = ready!(self.free_bytes.poll_acquire_many(context, self.debt));
             self.account.hold(permit.ok_or(io::ErrorKind::ConnectionAborted)?);
             self.debt = 0;
         }
+
         Poll::Ready(Ok(()))
     }
 }
@@ -197,12 +202,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for ChargedStream<S> {
         let Self { stream, payer } = self.get_mut();
         payer.take_if(|payer| payer.input.is_empty() && payer.account.is_closed());
         let Some(payer) = payer else { return Pin::new(stream).poll_read(context, buffer) };
+
         if payer.input.is_empty() {
             let start = buffer.filled().len();
             ready!(Pin::new(stream).poll_read(context, buffer))?;
             payer.receive(&buffer.filled()[start..]);
             buffer.set_filled(start);
         }
+
         ready!(payer.poll_pay(context))?;
         let count = payer.input.len().min(buffer.remaining());
         buffer.put_slice(&payer.input.split_to(count));

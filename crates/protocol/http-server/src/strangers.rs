@@ -72,6 +72,7 @@ impl Strangers {
         let received = self.received.account(evicted.clone());
         // A connection counts even if it sends nothing.
         received.charge(0);
+
         Stranger {
             all: self.clone(),
             received,
@@ -95,6 +96,7 @@ impl Stranger {
         if self.owner.get().is_some() {
             return;
         }
+
         let mut by_owner = self.all.by_owner.lock();
         // Another request on this connection may have set the owner before this one got the lock.
         if self.owner.get().is_none() && by_owner.try_add(owner, 1, self.all.per_owner_max) {

@@ -114,10 +114,12 @@ impl Subscriptions {
             if reason != TimeoutReason::Idle || connection.has_request() {
                 return reason;
             }
+
             kept = self.keep_unused(host);
             if kept.is_none() {
                 return reason;
             }
+
             connection.restart();
         }
     }
@@ -128,6 +130,7 @@ impl Subscriptions {
         if known.unused >= known.streams * UNUSED_PER_STREAM_MAX {
             return None;
         }
+
         known.unused += 1;
         Some(Unused { subscriptions: self, host })
     }
@@ -148,6 +151,7 @@ impl Drop for OpenStream {
     fn drop(&mut self) {
         let mut open = self.subscriptions.open.lock();
         open.change_host(self.host, |host| host.streams -= 1);
+
         if let Entry::Occupied(mut client) = open.clients.entry(self.client.clone()) {
             client.get_mut().streams -= 1;
             if client.get().streams == 0 {

@@ -86,15 +86,18 @@ impl UnreadResponses {
             else {
                 return Ok(frame);
             };
+
             let charge = unread.charge(&user, bytes).map_err(axum::Error::new)?;
             Ok::<_, axum::Error>(frame.map_data(|data| Bytes::from_owner(ChargedData(data, charge))))
         });
+
         Body::new(StreamBody::new(frames))
     }
 
     fn charge(&self, user: &Arc<str>, bytes: usize) -> Result<Arc<Charge>, String> {
         let mut by_user = self.0.lock();
         by_user.retain(|_, total| total.strong_count() > 0);
+
         let total = by_user.get(user).and_then(Weak::upgrade).unwrap_or_default();
         let held = total.load(Relaxed);
         if held > 0 && held + bytes > BYTES_MAX {
@@ -103,6 +106,7 @@ impl UnreadResponses {
                 "the responses that {user} has not read exceed the limit of {BYTES_MAX} bytes"
             ));
         }
+
         total.fetch_add(bytes, Relaxed);
         by_user.insert(user.clone(), Arc::downgrade(&total));
         Ok(Arc::new(Charge { total, bytes }))

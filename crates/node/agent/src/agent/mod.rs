@@ -108,16 +108,20 @@ impl Agent {
         options.validate()?;
         let program =
             ExecutorProgram::find(options.executor_program.as_deref()).map_err(StartError::Program)?;
+
         // Tasks get the limit with which the agent was started.
         let open_files = inherited::open_files();
         // Each task needs several files, and its user must be able to enter the agent's new directories.
         mesarch_http_server::raise_open_files();
         inherited::set_umask();
+
         let (checkpoint, records) = Checkpoint::open(&options.work_dir)?;
+
         let failed = |source| StartError::Listen { address: options.listen, source };
         let listener = TcpListener::bind(options.listen).map_err(failed)?;
         listener.set_nonblocking(true).map_err(failed)?;
         let listening = listener.local_addr().map_err(failed)?;
+
         let identity = AgentIdentity::new(&options, listening)?;
         let settings = settings::containers(&options, &program, &identity, open_files);
         let address = identity.address;
@@ -126,6 +130,7 @@ impl Agent {
             return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
         }
         check_total(&identity, &records)?;
+
         let enrollment = enrollment(&options, &identity, checkpoint.nonce())?;
         let tokens =
             ExecutorTokens::new(checkpoint.nonce(), options.executor_auth).with_own_key(&options.work_dir)?;
@@ -135,6 +140,7 @@ impl Agent {
             enrollment.as_ref().map(|it| it.identity.clone()),
             &options.port,
         )?;
+
         Ok(Self {
             retire: CancellationToken::new(),
             options,
@@ -198,6 +204,7 @@ impl Agent {
         let (sender, requests) = mpsc::channel(REQUESTS_MAX);
         let listener = tokio::net::TcpListener::from_std(self.listener).map_err(RunError::Http)?;
         let tasks = Tasks::default();
+
         let retire = self.retire.clone();
         let requests_of_signal = sender.clone();
         tasks.spawn("retirement", async move {
@@ -208,6 +215,7 @@ impl Agent {
                 let _ = requests_of_signal.send(crate::model::requests::Request::Retire).await;
             }
         });
+
         let clock = Clock::start();
         let work_dir = self.options.work_dir.clone();
         let flags = self.options.flags();
@@ -216,6 +224,7 @@ impl Agent {
             Arc::new(StartupInfo::new(work_dir.clone(), flags, secrets.clone(), clock.now().wall));
         let rules = settings::launch_validator(&self.options, &self.program.shown, secrets);
         let conditions = rules.conditions.clone();
+
         protect_from_oom_killer();
         let rules_unavailable = packet_rules::unavailable(self.options.no_packet_rules);
         let groups = (!self.options.no_limits).then(|| groups(&work_dir)).flatten();
@@ -225,6 +234,7 @@ impl Agent {
         } else {
             PacketRules::new(groups.clone())
         };
+
         let name_overlap = watch::Sender::new(None);
         let probes = EngineProbes::new(
             self.settings.docker_socket.clone(),
@@ -234,6 +244,7 @@ impl Agent {
             NameOverlap { range: self.options.name_network, fault: name_overlap.clone() },
         );
         tasks.spawn("probes of the Docker Engine", probes.run());
+
         let progress = LoopProgress::default();
         let own_keys = self.enrollment.as_ref().map(|enrollment| enrollment.identity.clone());
         let connector = LeaderConnector::new(
@@ -244,6 +255,7 @@ impl Agent {
             &tasks,
             progress.clone(),
         );
+
         let addresses = self.settings.addresses;
         let forwarder_settings = settings::forwarder(
             &self.options,
@@ -261,6 +273,7 @@ impl Agent {
         };
         let keep_rules = packet_rules.clone().keep(rule_settings, table.subscribe());
         tasks.spawn("storing the routes", stored_routes::keep(work_dir.clone(), table.subscribe()));
+
         let has_leader = watch::Sender::default();
         let faults = watch::Sender::default();
         let live_tasks = watch::Sender::default();
@@ -285,6 +298,7 @@ impl Agent {
             rules_unavailable,
         };
         tasks.spawn("forwarder", supervisor.run());
+
         let tokens = self.tokens;
         if let Some(listener) = self.executor_socket {
             let listener = tokio::net::UnixListener::from_std(listener).map_err(RunError::Http)?;
@@ -298,6 +312,7 @@ impl Agent {
             tasks.clone(),
         );
         let common = settings::executor_defaults(&self.options, &self.identity, tokens.clone());
+
         let masters = self.options.masters.join(",");
         tracing::info!(address = %self.identity.address, work_dir = %work_dir.display(), %masters, "the agent is ready");
         let own = format!("{}, port {}", self.identity.info.hostname, self.identity.address.port());
@@ -309,10 +324,12 @@ impl Agent {
                 Refusal::Copied(leader) => RunError::Copied { work_dir, own, leader },
             }
         };
+
         // Cached files can be out of date.
         if let Err(error) = delete_tree(&fetch_caches(&work_dir)) {
             tracing::warn!(%error, "cannot delete the cache of fetched files");
         }
+
         let origin = WorkDirOrigin::new(&work_dir, origin::origin(&work_dir));
         let directory = work_dir.clone();
         let resources = self.identity.info.resources.clone();
@@ -320,6 +337,7 @@ impl Agent {
         tokio::task::spawn_blocking(move || {
             without_files(|| Ok(volumes::undeleted(&directory, &resources))).map(volumes::delete)
         });
+
         let settings = TaskSettings {
             groups,
             switch_user: !self.options.no_switch_user && can_switch_user(&work_dir),
@@ -334,6 +352,7 @@ impl Agent {
         };
         let has_limits = settings.groups.is_some();
         let containerizer = Containerizer::new(common, settings, sender.clone(), tasks.clone());
+
         let context = {
             let sessions = Sessions::new(containerizer.clone(), tasks.clone());
             let bodies = self.options.port.body_limits();
@@ -349,10 +368,12 @@ impl Agent {
                 progress,
             )
         };
+
         let disk_use = DiskUse::default();
         let interval = Duration::from_millis(self.options.container_disk_watch_interval_ms);
         let enforce = self.options.enforce_container_disk_quota;
         tasks.spawn("disk use of sandboxes", disk_use.clone().measure(interval, enforce, sender.clone()));
+
         let history = History::of(&self.records);
         let (core, outputs) = core::Agent::recover(
             settings::agent_core(&self.options, &self.identity),
@@ -360,6 +381,7 @@ impl Agent {
             self.records,
         );
         startup_info.set_id(core.id().cloned());
+
         let renderer = StatusBuilder { agent: core.id().cloned(), ip: self.identity.address.ip() };
         let gpus = Gpus::load(&self.options.work_dir, &self.identity.info.resources);
         let process = Process::new(origin.has_moved());
@@ -368,6 +390,7 @@ impl Agent {
         let nonce = self.checkpoint.nonce();
         let enrollment = self.enrollment.clone();
         let encoder = LinkEncoder { identity, enrollment, nonce, process, renderer };
+
         let mut runner = AgentLoop {
             core,
             waiting_launches: WaitingLaunches::default(),
@@ -398,6 +421,7 @@ impl Agent {
             progress,
         };
         runner.add_outputs(outputs);
+
         // Running executors must be known before sandboxes are deleted.
         runner.adopt();
         if rules_unavailable.is_none() {
@@ -409,6 +433,7 @@ impl Agent {
             runner.encoder.identity.address,
             self.options.native_executors,
         );
+
         tasks.spawn(
             "deletion of images",
             clean_up_images(settings::cleanup(&self.options), obsolete_images.clone()),
@@ -423,6 +448,7 @@ impl Agent {
                 runner.request_sender.clone(),
             ),
         );
+
         let stop = CancellationToken::new();
         let serving = serve(
             listener,
@@ -434,6 +460,7 @@ impl Agent {
             stop.clone(),
         );
         tokio::pin!(serving);
+
         let requests_of_shutdown = runner.request_sender.clone();
         // The runner ends by itself after this request, unless the leader or the disk does not answer.
         let shutdown = async {
@@ -446,6 +473,7 @@ impl Agent {
             let _ =
                 tokio::time::timeout(ANNOUNCE_WITHIN, request.then(|_| std::future::pending::<()>())).await;
         };
+
         let ended = tokio::select! {
             ended = runner.run() => match ended {
                 Ok(never) => match never {},
@@ -455,6 +483,7 @@ impl Agent {
             () = serving.as_mut() => Err(RunError::Broken),
             () = shutdown => Ok(()),
         };
+
         // The event streams of executors have ended with the runner. The server gets a moment to finish other
         // responses.
         if !matches!(ended, Err(RunError::Broken)) {
@@ -462,6 +491,7 @@ impl Agent {
             serving.await;
         }
         tasks.end().await;
+
         if self.retire.is_cancelled() || matches!(ended, Err(RunError::Gone(_) | RunError::ShutDown(_))) {
             stored_routes::delete(&work_dir);
             forwarder::stop(&work_dir, forwarder_settings).await;

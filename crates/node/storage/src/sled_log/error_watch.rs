@@ -29,6 +29,7 @@ impl ErrorWatch {
                 }
             }
         })?;
+
         Ok(Self { stop, thread: Some(thread) })
     }
 }

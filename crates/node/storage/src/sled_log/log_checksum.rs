@@ -67,11 +67,13 @@ impl RunningChecksums {
             }
             sums.push(record);
         }
+
         if !recorded.is_empty() && (sums.first != recorded.first || sums.next() < recorded.next) {
             let left = sums.sums.len();
             let last = recorded.next - 1;
             return Err(format!("expected entries {} to {last}, found only {left}", recorded.first));
         }
+
         if recorded.is_empty() || sums.up_to(recorded.next) == recorded.sum {
             Ok(sums)
         } else {
@@ -115,6 +117,7 @@ impl RunningChecksums {
             self.before = sum;
             self.first += 1;
         }
+
         self.first = self.first.max(upto + 1);
     }
 }

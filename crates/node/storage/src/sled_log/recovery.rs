@@ -44,9 +44,11 @@ fn recover(
 ) -> Result<SledLog, DiskError> {
     let backup = Backup::create(path, free_bytes)?;
     let loaded = load_completely(&backup, open);
+
     if loaded.is_err() {
         backup.restore()?;
     }
+
     backup.discard()?;
     loaded
 }
@@ -61,6 +63,7 @@ fn load_completely(
         log.recovered = Some(log.guarded(SledLog::load_all)?);
         Ok(log)
     };
+
     let syncs_found = match load() {
         Ok(log) if backup.is_empty || log.sync_marker.confirms_log() => return Ok(log),
         Ok(log) => log.sync_marker.newest(),
@@ -70,11 +73,13 @@ fn load_completely(
         }
         Err(error) => return Err(error),
     };
+
     backup.restore()?;
     let log = load()?;
     if log.sync_marker.newest() < syncs_found {
         return Err(DiskError::io(backup.path, "read", io::Error::other("two reads gave different logs")));
     }
+
     Ok(log)
 }
 
@@ -98,16 +103,19 @@ impl<'a> Backup<'a> {
         let copy = path.join(COPY);
         let partial = path.join(PARTIAL_COPY);
         remove_folder(&partial)?;
+
         if exists(&copy)? {
             tracing::warn!(copy = %copy.display(), "restoring the log from the copy of an interrupted start");
             let backup = Self { path, is_empty: file_names(&copy)?.is_empty(), in_memory: None };
             sync_dir(path)?;
             return backup.restore().map(|()| backup);
         }
+
         let names = file_names(path)?;
         let size = |name: &PathBuf| Ok(fs::metadata(path.join(name)).map_err(cannot("inspect", path))?.len());
         let bytes = names.iter().map(size).sum::<Result<u64, DiskError>>()?;
         let is_empty = names.is_empty();
+
         if !is_empty && free_bytes < bytes + HEADROOM_BYTES {
             let read = |name: PathBuf| {
                 let file = path.join(&name);
@@ -116,9 +124,11 @@ impl<'a> Backup<'a> {
             let files = names.into_iter().map(read).collect::<Result<_, DiskError>>()?;
             return Ok(Self { path, is_empty, in_memory: Some(files) });
         }
+
         copy_files(path, &partial)?;
         fs::rename(&partial, &copy).map_err(cannot("rename into place", &copy))?;
         sync_dir(path)?;
+
         Ok(Self { path, is_empty, in_memory: None })
     }
 
@@ -129,11 +139,13 @@ impl<'a> Backup<'a> {
             remove_files(self.path, |_| true)?;
             return copy_files(&self.path.join(COPY), self.path);
         };
+
         wait_until_closed(self.path);
         for (name, bytes) in files {
             let file = self.path.join(name);
             overwrite(&file, bytes).map_err(cannot("write", &file))?;
         }
+
         remove_files(self.path, |found| files.iter().all(|(name, _)| name != found))?;
         sync_dir(self.path)
     }
@@ -144,6 +156,7 @@ impl<'a> Backup<'a> {
         if self.in_memory.is_some() {
             return Ok(());
         }
+
         let copy = self.path.join(COPY);
         let partial = self.path.join(PARTIAL_COPY);
         fs::rename(&copy, &partial).map_err(cannot("rename", &copy))?;
@@ -160,6 +173,7 @@ fn file_names(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
         if !exists(&listed)? {
             continue;
         }
+
         for entry in fs::read_dir(&listed).map_err(cannot("list", &listed))? {
             let entry = entry.map_err(cannot("list", &listed))?;
             if !entry.file_type().map_err(cannot("inspect", &listed))?.is_dir() {
@@ -167,6 +181,7 @@ fn file_names(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
             }
         }
     }
+
     Ok(names)
 }
 
@@ -174,6 +189,7 @@ fn file_names(folder: &Path) -> Result<Vec<PathBuf>, DiskError> {
 fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
     let blobs = to.join(BLOBS);
     fs::create_dir_all(&blobs).map_err(cannot("create the directory", &blobs))?;
+
     let names = file_names(from)?;
     for name in &names {
         let source = from.join(name);
@@ -181,6 +197,7 @@ fn copy_files(from: &Path, to: &Path) -> Result<(), DiskError> {
         fs::copy(&source, &target).map_err(cannot("copy", &source))?;
         File::open(&target).and_then(|file| file.sync_all()).map_err(cannot("sync", &target))?;
     }
+
     if names.iter().any(|name| name.starts_with(BLOBS)) {
         sync_dir(&blobs)?;
     }

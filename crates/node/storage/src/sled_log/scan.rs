@@ -50,11 +50,13 @@ impl Scan {
         let mut records = Vec::new();
         self.log.load_key(&stored_key, &value, &mut records)?;
         self.ready.extend(records);
+
         // This data is needed only for writing and would grow with the log.
         self.log.to_delete.clear();
         while self.log.chunks.len() > 1 {
             self.log.chunks.pop_first();
         }
+
         Ok(())
     }
 }
@@ -69,6 +71,7 @@ fn begin(log: &SledLog, from: u64) -> Result<u64, DiskError> {
             return Ok(first);
         }
     }
+
     Ok(0)
 }
 
@@ -81,6 +84,7 @@ impl Iterator for Scan {
                 self.next = record.index + 1;
                 return Some(Ok(record));
             }
+
             let mut pairs = self.pairs.take()?;
             let shown = self.log.path.clone();
             let pair = match as_damage(&shown, || Ok(pairs.next())) {
@@ -89,6 +93,7 @@ impl Iterator for Scan {
                 Err(error) => return Some(Err(error)),
             };
             self.pairs = Some(pairs);
+
             if let Err(error) = as_damage(&shown, || self.load(pair)) {
                 return Some(Err(error));
             }

@@ -35,6 +35,7 @@ impl SyncMarker {
         let path = folder.join(NAME);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(&path);
         let file = file.map_err(cannot("open", &path))?;
+
         let acknowledged = read(&file, &path)?;
         if acknowledged > in_sled {
             let what = format!(
@@ -42,6 +43,7 @@ impl SyncMarker {
             );
             return Err(DiskError::corrupt(folder, what));
         }
+
         // The process may have crashed between a sync and the write of its number.
         let confirms_log = acknowledged > 0 && in_sled <= acknowledged + 1;
         Ok(Self { file, path, newest: in_sled, confirms_log })
@@ -72,6 +74,7 @@ fn read(file: &File, path: &Path) -> Result<u64, DiskError> {
     if sealed[..count].iter().all(|byte| *byte == 0) {
         return Ok(0);
     }
+
     match unseal(path, MAGIC, &sealed[..count])? {
         (1, body) => {
             let number =

@@ -34,16 +34,19 @@ pub(crate) fn read_field(field: &Field, environment: &BTreeMap<String, Option<Ex
         } else {
             (item.clone(), true, false)
         };
+
         let Some(file) =
             path.text().map(|text| path.resolve(&text)).filter(|file| is_required || file.exists())
         else {
             continue;
         };
+
         let own = environment.iter().filter_map(|(name, value)| Some((name, &value.as_ref()?.text)));
         let outer = own.chain(item.place.origin.variables.iter());
         if field.reader.charge(outer.clone().map(|(name, value)| name.len() + value.len()).sum()).is_err() {
             break;
         }
+
         let outer: Variables = outer.map(|(name, value)| (name.clone(), value.clone())).collect();
         match field.reader.read_text(&file) {
             Ok(text) if is_raw => parse_raw(field.reader, &file, &text, &outer, &mut variables),
@@ -51,6 +54,7 @@ pub(crate) fn read_field(field: &Field, environment: &BTreeMap<String, Option<Ex
             Err(error) => item.error(format!("{}: {error}", file.display())),
         }
     }
+
     variables
 }
 
@@ -63,10 +67,12 @@ pub(super) fn parse(reader: &Reader, file: &Path, text: &str, outer: &Variables,
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let line = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t'])).unwrap_or(line);
         let (name, value) =
             line.split_once(['=', ':']).map_or((line, None), |(name, value)| (name, Some(value)));
         let name = name.trim();
+
         let is_name = !name.is_empty()
             && name.chars().all(|letter| letter.is_alphanumeric() || "_.-[]".contains(letter));
         let value = match value {
@@ -76,6 +82,7 @@ pub(super) fn parse(reader: &Reader, file: &Path, text: &str, outer: &Variables,
                 .map(|expanded| Some(expanded.text)),
             None => inherited(reader, outer, name),
         };
+
         match value {
             Ok(value) => variables.extend(value.map(|value| (name.to_owned(), value))),
             Err(message) => reader.error(file, number, message),
@@ -89,6 +96,7 @@ fn parse_raw(reader: &Reader, file: &Path, text: &str, outer: &Variables, variab
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let (name, value) = line.split_once('=').map_or((line, None), |(name, value)| (name, Some(value)));
         let value = match value {
             _ if name.is_empty() || name.contains(char::is_whitespace) => {
@@ -97,6 +105,7 @@ fn parse_raw(reader: &Reader, file: &Path, text: &str, outer: &Variables, variab
             Some(value) => Ok(Some(value.to_owned())),
             None => inherited(reader, outer, name),
         };
+
         match value {
             Ok(value) => variables.extend(value.map(|value| (name.to_owned(), value))),
             Err(message) => reader.error(file, number, message),
@@ -119,6 +128,7 @@ fn unquote<'a>(value: &'a str, mut next_lines: impl Iterator<Item = &'a str>) ->
     let Some(quote @ ('"' | '\'')) = letters.next() else {
         return Ok(value.split_once(" #").map_or(value, |(value, _)| value).trim_end().to_owned());
     };
+
     let mut text = String::new();
     loop {
         match letters.next() {
@@ -140,6 +150,7 @@ fn unquote<'a>(value: &'a str, mut next_lines: impl Iterator<Item = &'a str>) ->
             Some(letter) => text.push(letter),
         }
     }
+
     match letters.find(|letter| !letter.is_whitespace()) {
         None | Some('#') => Ok(text),
         Some(_) => Err("only a comment can follow the closing quote".to_owned()),

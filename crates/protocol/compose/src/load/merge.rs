@@ -33,6 +33,7 @@ fn rule(path: &[&str]) -> Rule {
         ["networks" | "volumes", _, "labels"] => return Rule::Assignments,
         _ => return Rule::ByType,
     };
+
     match field {
         ["command" | "entrypoint"] | ["healthcheck", "test"] | ["ulimits", _] => Rule::Replace,
         ["annotations" | "environment" | "labels" | "sysctls"] | ["deploy", "labels"] => Rule::Assignments,
@@ -58,6 +59,7 @@ pub(super) fn merge(reader: &Reader, path: &[&str], base: &Node, later: &Node) -
     if later.tag != Tag::Merge || reader.charge(cost(base) + cost(later)).is_err() {
         return later.clone();
     }
+
     let driver = |node: &Node| node.get("driver").and_then(text_key);
     let value = match (rule(path), &*base.value, &*later.value) {
         (Rule::Replace, ..) | (_, Value::Null, _) => return later.clone(),
@@ -80,6 +82,7 @@ pub(super) fn merge(reader: &Reader, path: &[&str], base: &Node, later: &Node) -
         (_, Value::List(_), Value::List(_)) => Some(merge_items(base, later, text_key)),
         _ => None,
     };
+
     value.map_or_else(|| later.clone(), |value| later.with(value))
 }
 
@@ -100,6 +103,7 @@ pub(super) fn without_tags(reader: &Reader, node: &Node) -> Node {
             ))
         }
     };
+
     node.tag = Tag::Merge;
     node
 }
@@ -143,6 +147,7 @@ fn items(node: &Node) -> Vec<Node> {
     let values =
         |node: &Node| if let Value::List(items) = &*node.value { items.clone() } else { vec![node.clone()] };
     let Some(entries) = node.entries() else { return values(node) };
+
     let mut items = Vec::new();
     for (name, entry) in entries {
         items.extend(
@@ -156,6 +161,7 @@ fn items(node: &Node) -> Vec<Node> {
 
 fn assignments(node: &Node) -> Option<Entries> {
     let Value::List(items) = &*node.value else { return node.entries().cloned() };
+
     let split = |item: &Node| {
         let Value::Scalar(scalar) = &*item.value else { return None };
         let Some((name, text)) = scalar.text.split_once('=') else {
@@ -164,6 +170,7 @@ fn assignments(node: &Node) -> Option<Entries> {
         let value = Expanded { text: text.to_owned(), has_variable: scalar.has_variable };
         Some((name.to_owned(), item.with(Value::Scalar(value))))
     };
+
     items.iter().map(split).collect()
 }
 
@@ -203,6 +210,7 @@ fn port_key(item: &Node) -> Option<String> {
         }
         None => ["target", "published", "host_ip", "protocol"].map(|key| item.get(key)?.text()),
     };
+
     let address = address.unwrap_or("0.0.0.0").trim_matches(['[', ']']);
     Some(format!("{address} {} {} {}", published.unwrap_or_default(), target?, protocol.unwrap_or("tcp")))
 }

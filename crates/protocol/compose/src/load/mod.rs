@@ -42,14 +42,17 @@ pub(crate) fn load(reader: &mut Reader, project: &Project) -> Option<Node> {
         let origin = Origin { file, folder: reader.folder().to_owned(), ..Origin::default() };
         documents.push(parse_yaml(reader, &text, origin)?);
     }
+
     let name = project::name(reader, project, &documents)?;
     let reader = &*reader;
     let documents: Vec<_> = documents.iter().map(|document| substitute(reader, "", document)).collect();
     let root = references::combine(reader, &documents, &mut Vec::new())?;
+
     if root.entries().is_none() {
         let field = Field::root(reader, &root);
         return field.fail(if field.is_set() { "expected a mapping" } else { "the file is empty" });
     }
+
     let root = profiles::select(reader, project, &root);
     (!reader.has_errors()).then(|| root.with_entry("name", Some(root.with_text(&name))))
 }
@@ -71,6 +74,7 @@ fn substitute(reader: &Reader, path: &str, node: &Node) -> Node {
     if reader.charge(own_cost(node)).is_err() {
         return node.clone();
     }
+
     let origin = &node.place.origin;
     match &*node.value {
         Value::Null => node.clone(),

@@ -14,12 +14,14 @@ pub(super) fn select(reader: &Reader, project: &Project, root: &Node) -> Node {
     let Some((node, services)) = root.get("services").and_then(|node| Some((node, node.entries()?))) else {
         return root.clone();
     };
+
     let chosen = if project.profiles.is_empty() {
         project::list(reader, "COMPOSE_PROFILES", ",")
     } else {
         project.profiles.clone()
     };
     let chosen = BTreeSet::from_iter(chosen);
+
     let mut inactive = BTreeSet::new();
     for (name, service) in services {
         let Some(profiles) = service.get("profiles") else { continue };
@@ -31,11 +33,13 @@ pub(super) fn select(reader: &Reader, project: &Project, root: &Node) -> Node {
             inactive.insert(name.as_str());
         }
     }
+
     if !inactive.is_empty() {
         let names = first_few(&inactive);
         Field::of_node(reader, "services".to_owned(), node)
             .warn(format!("the stack lacks those of inactive profiles ({names}); --profile adds them"));
     }
+
     let mut active = Entries::new();
     for (name, service) in services.iter().filter(|(name, _)| !inactive.contains(name.as_str())) {
         let dependencies =
@@ -45,6 +49,7 @@ pub(super) fn select(reader: &Reader, project: &Project, root: &Node) -> Node {
             service.with_entry("profiles", None).with_entry("depends_on", dependencies),
         );
     }
+
     root.with_entry("services", Some(node.with(Value::Mapping(active))))
 }
 
@@ -55,6 +60,7 @@ fn active_dependencies(reader: &Reader, service: &str, node: &Node, inactive: &B
         if !inactive.contains(name) {
             return true;
         }
+
         let required =
             entry.get("required").map(|node| Field::of_node(reader, format!("{path}.{name}.required"), node));
         if required.and_then(|field| field.boolean()) != Some(false) {
@@ -63,6 +69,7 @@ fn active_dependencies(reader: &Reader, service: &str, node: &Node, inactive: &B
         }
         false
     };
+
     match &*node.value {
         Value::List(items) => {
             let mut items = items.clone();

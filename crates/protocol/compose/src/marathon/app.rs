@@ -42,6 +42,7 @@ pub(super) fn convert(fields: &Object, id: &[&str], name: &str, stack: &mut Valu
         secrets: fields.take("secrets").entries().iter().filter_map(secret).collect(),
         constants: BTreeMap::from([("MARATHON_APP_ID", format!("/{}", id.join("/")))]),
     };
+
     app.environment();
     app.container();
     app.resources();
@@ -53,6 +54,7 @@ pub(super) fn convert(fields: &Object, id: &[&str], name: &str, stack: &mut Valu
     for constraint in &fields.take("constraints").items() {
         app.constraint(constraint);
     }
+
     app.user();
     app.service
 }
@@ -91,6 +93,7 @@ impl App<'_, '_> {
         let args = self.fields.take("args");
         let words: Vec<String> =
             args.items().iter().inspect(|word| check_addresses(word)).filter_map(Field::scalar).collect();
+
         match self.shell_line(&cmd) {
             Some(_) if !words.is_empty() => args.error("conflicts with `cmd`; remove one of them"),
             Some(line) if self.runtime == Runtime::Command => self.service["command"] = line.into(),
@@ -113,9 +116,11 @@ impl App<'_, '_> {
     pub(super) fn shell_line(&mut self, field: &Field) -> Option<String> {
         let line = field.text()?;
         check_addresses(field);
+
         let is_end = |letter: char| !letter.is_ascii_alphanumeric() && letter != '_';
         let names =
             line.split('$').skip(1).filter_map(|rest| rest.trim_start_matches('{').split(is_end).next());
+
         let mut exports = String::new();
         for name in names.collect::<BTreeSet<_>>() {
             let is_marathons = ["PORT_", "MARATHON_"].iter().any(|prefix| name.starts_with(prefix))
@@ -132,6 +137,7 @@ impl App<'_, '_> {
                 ));
             }
         }
+
         Some(exports + line)
     }
 
@@ -154,6 +160,7 @@ impl App<'_, '_> {
     fn fetch(&mut self) {
         let mut fields = self.fields.take("uris").items();
         fields.extend(self.fields.take("fetch").items().iter().map(|item| item.object().take("uri")));
+
         // Responses of old versions have each URL in both fields.
         let mut urls = Vec::new();
         for field in fields {
@@ -169,12 +176,14 @@ impl App<'_, '_> {
                 Some(url) => urls.push(url),
             }
         }
+
         self.service["x-mesarch"]["fetch"] = urls.into();
     }
 
     fn resources(&mut self) {
         let limits = self.fields.take("resourceLimits").object();
         let resources = &mut self.service["deploy"]["resources"];
+
         let kinds = [
             ("cpus", "cpus", 1.0, "MARATHON_APP_RESOURCE_CPUS"),
             ("mem", "memory", 128.0, "MARATHON_APP_RESOURCE_MEM"),
@@ -185,21 +194,25 @@ impl App<'_, '_> {
             let is_memory = key == "mem";
             let amount = field.number(AMOUNT_MAX).unwrap_or(default);
             self.constants.insert(variable, format!("{amount:?}"));
+
             if amount == 0.0 {
                 field.dropped("a service reserves at least something, by default 0.1 CPUs and 128M");
                 continue;
             }
+
             let value =
                 |amount: f64| if is_memory { json!(format!("{}M", amount.ceil())) } else { json!(amount) };
             if is_memory && !limit.is_set() {
                 resources["limits"][name] = value(amount);
                 continue;
             }
+
             resources["reservations"][name] = value(amount);
             if limit.value != "unlimited" {
                 resources["limits"][name] = limit.number(AMOUNT_MAX).map(value).into();
             }
         }
+
         if let Some(count @ 1..) = self.fields.take("gpus").integer(u32::MAX) {
             resources["reservations"]["devices"] = json!([{ "capabilities": ["gpu"], "count": count }]);
         }
@@ -208,10 +221,12 @@ impl App<'_, '_> {
     fn scheduling(&mut self) {
         let fields = self.fields;
         let service = &mut self.service;
+
         let instances = fields.take("instances").integer(u32::MAX).unwrap_or(1);
         service["deploy"]["replicas"] = instances.into();
         service["deploy"]["update_config"] =
             update_config(&fields.take("upgradeStrategy"), instances.max(1).into());
+
         service["restart"] = "always".into();
         let delay = fields.take("backoffSeconds").seconds().filter(|seconds| *seconds != 1);
         service["deploy"]["restart_policy"]["delay"] = delay.map(duration).into();
@@ -219,6 +234,7 @@ impl App<'_, '_> {
             fields.take("maxLaunchDelaySeconds").seconds().map(|seconds| duration(seconds.max(1))).into();
         service["stop_grace_period"] =
             fields.take("taskKillGracePeriodSeconds").seconds().map(duration).into();
+
         let unreachable = fields.take("unreachableStrategy");
         if unreachable.value == "disabled" {
             service["x-mesarch"]["replace_after"] = "never".into();
@@ -239,9 +255,11 @@ impl App<'_, '_> {
             [name, operator, value] => (name.as_str(), operator.as_str(), value.as_str()),
             _ => return field.error("expected a field, an operator, and at most one value"),
         };
+
         let is_host = matches!(name, "hostname" | "@hostname");
         let selector = if is_host { "node.hostname".to_owned() } else { format!("node.labels.{name}") };
         let placement = &mut self.service["deploy"]["placement"];
+
         match operator {
             _ if !is_host && name.starts_with('@') => field.dropped(format!("use an attribute of the agents instead of {name}")),
             "UNIQUE" | "MAX_PER" if is_host => match if operator == "UNIQUE" { Ok(1) } else { value.parse::<u64>() } {
@@ -299,11 +317,13 @@ fn update_config(field: &Field, instances: f64) -> Value {
         field.omit();
         return Value::Null;
     }
+
     // Marathon begins an update by stopping the instances above the minimum.
     let (order, count) = match instances - (instances * healthy).ceil() {
         stopped @ 1.0.. => ("stop-first", stopped as u32),
         _ => ("start-first", ((instances * extra) as u32).max(1)),
     };
+
     field.note(format!("becomes {order} for {count} at a time; adjust `parallelism` when you scale"));
     json!({ "order": order, "parallelism": count })
 }
@@ -312,6 +332,7 @@ fn update_config(field: &Field, instances: f64) -> Value {
 fn literals(pattern: &str) -> Option<Vec<String>> {
     let pattern = pattern.trim_start_matches('^').trim_end_matches('$');
     let pattern = pattern.strip_prefix('(').and_then(|rest| rest.strip_suffix(')')).unwrap_or(pattern);
+
     let is_plain = |letter: char| letter.is_ascii_alphanumeric() || "-_.:/".contains(letter);
     let literal = |text: &str| (!text.is_empty() && text.chars().all(is_plain)).then(|| text.to_owned());
     pattern.replace("\\.", ".").split('|').map(literal).collect()

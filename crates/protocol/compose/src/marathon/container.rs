@@ -16,10 +16,12 @@ impl<'a> App<'a, '_> {
         let docker = container.take("docker").object();
         let is_mesos = engine.choice(&["DOCKER", "MESOS"]) == Some("MESOS");
         let image = if docker.field.is_set() { docker.require("image") } else { None };
+
         self.network(&container, &docker, image.is_some());
         self.runtime = if image.is_some() { Runtime::Docker } else { Runtime::Command };
         self.service["image"] = image.into();
         self.service["pull_policy"] = docker.take("forcePullImage").is_true().then_some("always").into();
+
         self.volumes(&container.take("volumes").items());
         if self.runtime == Runtime::Command {
             return;
@@ -66,12 +68,14 @@ impl<'a> App<'a, '_> {
         let mounts = |item: &Field, other: &Field| {
             is_persistent(other) && item.value["hostPath"] == other.value["containerPath"]
         };
+
         for item in items {
             let fields = item.object();
             let Some(path) = fields.require("containerPath") else { continue };
             let suffix = if fields.take("mode").choice(&["RW", "RO"]) == Some("RO") { ":ro" } else { "" };
             let host_path = fields.take("hostPath").text();
             let external = fields.take("external");
+
             let source = match host_path {
                 _ if item.child("secret").is_set() => {
                     self.secret_file(&fields, path);
@@ -107,6 +111,7 @@ impl<'a> App<'a, '_> {
                     None
                 }
             };
+
             let is_in_sandbox = self.runtime != Runtime::Command && !path.starts_with('/');
             let target = if is_in_sandbox { format!("{SANDBOX}/{path}") } else { path.to_owned() };
             if let Some(source) = source {
@@ -126,6 +131,7 @@ impl<'a> App<'a, '_> {
         let options = external.take("options").object();
         let key = format!("external-{}", dns_label(&[name]));
         let driver = options.take("dvdi/driver").text();
+
         external.take("provider").omit();
         external.field.note("becomes a Docker volume that must exist; install its driver on the agents");
         self.stack["volumes"][&key] = json!({ "name": name, "external": true, "driver": driver });
@@ -135,9 +141,11 @@ impl<'a> App<'a, '_> {
     fn secret_file(&mut self, volume: &Object, path: &str) {
         let reference = volume.take("secret");
         let Some((name, key)) = self.stored_secret(&reference).zip(reference.value.as_str()) else { return };
+
         if self.runtime != Runtime::Command && !path.starts_with('/') {
             volume.field.note(format!("the file moves from the sandbox to /run/secrets/{path}"));
         }
+
         let key = format!("{}-{key}", self.name);
         self.stack["secrets"][&key] = json!({ "name": name, "external": true });
         push(&mut self.service["secrets"], json!({ "source": key, "target": path }));

@@ -209,6 +209,7 @@ impl<'a> Field<'a> {
     pub(super) fn items(&self) -> Vec<Self> {
         let items = self.value.as_array().filter(|items| items.len() <= ITEMS_MAX);
         let items = self.typed(format!("a list of at most {ITEMS_MAX} items"), items).into_iter().flatten();
+
         let item = |(index, value)| Self { path: format!("{}[{index}]", self.path), value, ..self.clone() };
         let items = items.enumerate().map(item);
         items

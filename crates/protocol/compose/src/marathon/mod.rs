@@ -55,9 +55,11 @@ struct Source<'a> {
 pub fn convert(json: &str) -> Result<Conversion, Vec<String>> {
     let root: Value = serde_json::from_str(json.trim_start_matches('\u{feff}'))
         .map_err(|error| vec![format!("invalid JSON: {error}")])?;
+
     let report = RefCell::<Report>::default();
     let compose = yaml::write(&yaml::literal(stack(&Field::root(&report, &root))));
     let Report { mut errors, mut notes, omitted } = report.take();
+
     if errors.is_empty() && compose.is_empty() {
         errors.push("the input has no apps".to_owned());
     }
@@ -65,6 +67,7 @@ pub fn convert(json: &str) -> Result<Conversion, Vec<String>> {
         errors.dedup();
         return Err(errors);
     }
+
     // The apps of a group repeat the notes about its dependencies.
     let mut seen = BTreeSet::new();
     notes.retain(|note| seen.insert(note.clone()));
@@ -78,6 +81,7 @@ pub fn convert(json: &str) -> Result<Conversion, Vec<String>> {
     notes.extend(
         refusals(&compose).iter().map(|error| format!("edit the result before you deploy it: {error}")),
     );
+
     Ok(Conversion { compose, notes })
 }
 
@@ -92,6 +96,7 @@ fn refusals(compose: &str) -> Vec<String> {
         }
         None => reader.into_errors(),
     };
+
     errors.iter().map(|error| format!("line {}: {}", error.line, error.message)).collect()
 }
 
@@ -102,15 +107,18 @@ fn stack(root: &Field) -> Value {
         root.error(format!("a stack has at most {SERVICES_MAX} services; convert one group at a time"));
         return Value::Null;
     }
+
     let Some(first) = sources.first() else { return Value::Null };
     let is_common = |depth: &usize| {
         sources.iter().all(|source| source.id.len() > *depth && source.id.starts_with(&first.id[..*depth]))
     };
     let depth = (0..first.id.len()).rfind(is_common).unwrap_or(0);
+
     let mut stack = json!({ "name": match depth {
         0 if sources.len() > 1 => "marathon".to_owned(),
         _ => dns_label(&first.id[..depth.max(1)]),
     }});
+
     let names: Vec<String> = sources.iter().map(|source| dns_label(&source.id[depth..])).collect();
     for (source, name) in sources.iter().zip(&names) {
         if !stack["services"][name].is_null() {
@@ -119,12 +127,14 @@ fn stack(root: &Field) -> Value {
                 .take("id")
                 .error(format!("another app also becomes the service {name}; rename one"));
         }
+
         let mut service = app::convert(&source.fields, &source.id, name, &mut stack);
         for other in dependencies(source, &sources) {
             service["depends_on"][&names[other]] = json!({ "condition": "service_healthy" });
         }
         stack["services"][name] = service;
     }
+
     stack
 }
 
@@ -137,6 +147,7 @@ fn collect<'a>(
 ) {
     const PODS: &str =
         "pods cannot be converted, because an instance has one container; write a service for each container";
+
     let has = |key| field.child(key).is_set();
     if sources.len() > SERVICES_MAX {
         return;
@@ -152,15 +163,18 @@ fn collect<'a>(
     } else if has("app") {
         return collect(&field.object().take("app"), group, inherited, sources);
     }
+
     let is_group = has("apps") || has("groups") || has("pods");
     let Some(id) = absolute_id(&field.child("id"), group, is_group) else { return };
     let fields =
         if id.is_empty() { field.object() } else { field.named(&format!("/{}", id.join("/"))).object() };
     fields.take("id");
+
     let dependencies = [inherited, &[(id.clone(), fields.take("dependencies"))]].concat();
     if !is_group {
         return sources.push(Source { id, fields, dependencies });
     }
+
     for pod in &fields.take("pods").items() {
         pod.error(PODS);
     }
@@ -173,12 +187,14 @@ fn absolute_id<'a>(field: &Field<'a>, group: &[&'a str], is_group: bool) -> Opti
     if field.is_empty() {
         return if is_group { Some(group.to_vec()) } else { field.fail("this field is required") };
     }
+
     let id = resolve(group, field.text()?);
     if id.join("/").len() > ID_BYTES_MAX
         || (!is_group && dns_label(&id[id.len().saturating_sub(1)..]).is_empty())
     {
         return field.fail(format!("expected a path such as /shop/web, of at most {ID_BYTES_MAX} bytes"));
     }
+
     Some(id)
 }
 
@@ -206,6 +222,7 @@ fn dependencies(source: &Source, sources: &[Source]) -> Vec<usize> {
         let is_member = |other: &Source| other.id.starts_with(&id) && other.id != source.id;
         (0..sources.len()).filter(|index| is_member(&sources[*index])).collect()
     };
+
     let mut all = Vec::new();
     for (owner, list) in &source.dependencies {
         for item in list.items() {
@@ -220,6 +237,7 @@ fn dependencies(source: &Source, sources: &[Source]) -> Vec<usize> {
             }
         }
     }
+
     all
 }
 

@@ -48,6 +48,7 @@ impl<'a> Port<'a> {
         fields.take("labels").dropped(
             "there are no virtual IPs; on the bridge, use the name of the service and its container port",
         );
+
         let name = fields.take("name");
         name.omit();
         Self {
@@ -73,6 +74,7 @@ impl<'a> Port<'a> {
         } else {
             (item.clone(), Self::new(item))
         };
+
         let target = number.integer(PORT_MAX).unwrap_or(0);
         if requires_host_ports {
             Self { target, host: target, ..port }
@@ -99,6 +101,7 @@ impl<'a> App<'a, '_> {
         for network in networks.iter().skip(1) {
             network.dropped("a service has one network");
         }
+
         let mut field = docker.take("network");
         let network = networks.first().map(Field::object);
         let mut mode = field.choice(&["HOST", "BRIDGE", "USER", "NONE"]).unwrap_or("HOST");
@@ -107,6 +110,7 @@ impl<'a> App<'a, '_> {
             field = network.take("mode");
             mode = field.choice(&["host", "container/bridge", "container"]).unwrap_or("container");
         }
+
         let has_mappings = !mode.eq_ignore_ascii_case("host");
         self.is_on_bridge = has_mappings && has_image;
         if has_mappings && !has_image {
@@ -114,6 +118,7 @@ impl<'a> App<'a, '_> {
         } else if matches!(mode, "USER" | "NONE" | "container") {
             field.note("becomes the bridge, and each port also opens on the agent; services reach each other by name");
         }
+
         let mappings = [container.take("portMappings"), docker.take("portMappings")];
         let definitions = self.fields.take("portDefinitions");
         let numbers = self.fields.take("ports");
@@ -134,6 +139,7 @@ impl<'a> App<'a, '_> {
             // An app without these fields has one port.
             self.ports.extend((!list.is_set()).then(|| Port::new(&list)));
         }
+
         let used: Vec<u32> = self.ports.iter().map(|port| port.target).collect();
         let unnumbered = self.ports.iter_mut().filter(|port| port.target == 0 && !self.is_on_bridge);
         for (port, free) in unnumbered.zip((FIRST_TARGET..).filter(|free| !used.contains(free))) {
@@ -146,10 +152,12 @@ impl<'a> App<'a, '_> {
         let labels = self.fields.take("labels").object();
         let entries = labels.field.entries();
         let has = |prefix| entries.iter().any(|(key, _)| key.starts_with(prefix));
+
         // In a response of Marathon's API, which has a `version`, every port has a service port, even without
         // a load balancer. Such an app therefore publishes ports only if it has labels of marathon-lb.
         let is_published = has("HAPROXY_") || !self.fields.field.child("version").is_set();
         let has_routers = has("traefik.http.");
+
         let mut disabled = Vec::new();
         for (key, field) in &entries {
             let Some(value) = labels.take(key).scalar() else { continue };
@@ -157,6 +165,7 @@ impl<'a> App<'a, '_> {
             let setting = setting.and_then(|(index, name)| Some((index.parse::<usize>().ok()?, name)));
             let is_routing_label =
                 has_routers && (key.starts_with("traefik.http.") || *key == "traefik.enable");
+
             match setting.filter(|(index, _)| *index < self.ports.len()) {
                 Some((index, "VHOST")) => self.router(index, field, &labels.field.value[format!("HAPROXY_{index}_PATH")]),
                 Some((index, "PATH")) if labels.field.value.get(format!("HAPROXY_{index}_VHOST")).is_some() => {}
@@ -176,6 +185,7 @@ impl<'a> App<'a, '_> {
                 },
             }
         }
+
         // The first entries keep the numbers of $PORT0, $PORT1, ….
         let mut first = Vec::new();
         let mut further = Vec::new();
@@ -204,10 +214,12 @@ impl<'a> App<'a, '_> {
             let words = words.filter(|word| !word.is_empty() && !word.starts_with('-'));
             words.map(|word| format!("{matcher}(`{word}`)")).collect::<Vec<_>>().join(" || ")
         };
+
         let target = self.ports[index].target;
         let rule = any("Host", hosts.value);
         let paths = any("PathPrefix", paths);
         let is_disabled = self.fields.field.value["labels"][format!("HAPROXY_{index}_ENABLED")].as_str();
+
         if rule.is_empty()
             || target == 0
             || is_disabled.is_some_and(|text| text.eq_ignore_ascii_case("false"))
@@ -215,6 +227,7 @@ impl<'a> App<'a, '_> {
             return hosts
                 .dropped("Traefik needs a host name, and an enabled port with a fixed `containerPort`");
         }
+
         let name = if index == 0 { self.name.to_owned() } else { format!("{}-{index}", self.name) };
         let labels = &mut self.service["deploy"]["labels"];
         labels["traefik.enable"] = "true".into();
@@ -222,6 +235,7 @@ impl<'a> App<'a, '_> {
             if paths.is_empty() { rule } else { format!("({rule}) && ({paths})") }.into();
         labels[format!("traefik.http.routers.{name}.service")] = name.as_str().into();
         labels[format!("traefik.http.services.{name}.loadbalancer.server.port")] = target.to_string().into();
+
         hosts.note("becomes labels for Traefik, which you run instead of marathon-lb; they need the right publish_services");
     }
 
@@ -236,6 +250,7 @@ impl<'a> App<'a, '_> {
                 }
             }
         }
+
         // Without this, a program that listens on none of its ports would never be ready.
         if self.service["healthcheck"].is_null() && self.ports.iter().any(|port| port.is_tcp) {
             self.service["healthcheck"] = json!({ "disable": true });
@@ -246,6 +261,7 @@ impl<'a> App<'a, '_> {
     fn health_check(&mut self, check: &Object, is_readiness: bool) -> Value {
         let (interval, timeout, grace) =
             if is_readiness { (30, 10, DEADLINE_SECONDS) } else { (60, 20, 300) };
+
         let seconds = |key, default| check.take(key).seconds().unwrap_or(default);
         let grace = seconds("gracePeriodSeconds", grace);
         let failures = check.take("maxConsecutiveFailures");
@@ -256,6 +272,7 @@ impl<'a> App<'a, '_> {
             "retries": retries.filter(|retries| *retries > 0).unwrap_or(3),
             "start_period": duration(grace),
         });
+
         let protocols = ["HTTP", "HTTPS", "TCP", "COMMAND", "MESOS_HTTP", "MESOS_HTTPS", "MESOS_TCP"];
         let protocol =
             check.take("protocol").choice(&protocols).unwrap_or("HTTP").trim_start_matches("MESOS_");
@@ -269,12 +286,14 @@ impl<'a> App<'a, '_> {
             let Some(probe) = self.port_check(check, protocol) else { return Value::Null };
             self.service["x-mesarch"]["check"] = probe;
         }
+
         if is_readiness || retries == Some(0) {
             check.take("name").omit();
             self.service["x-mesarch"]["replace_unhealthy_after"] = "never".into();
         }
         self.service["x-mesarch"]["deadline"] =
             (grace > DEADLINE_SECONDS).then(|| duration(grace + DEADLINE_SECONDS)).into();
+
         healthcheck
     }
 
@@ -284,11 +303,13 @@ impl<'a> App<'a, '_> {
         let number = check.take("port").integer(PORT_MAX).filter(|port| *port > 0);
         let index = check.take("portIndex").integer(PORT_MAX).unwrap_or(0);
         let name = check.take("portName").text();
+
         let port = match (number, name) {
             (Some(number), _) => self.ports.iter().find(|port| port.host == number),
             (None, Some(name)) => self.ports.iter().find(|port| port.name == name),
             (None, None) => self.ports.get(index as usize),
         };
+
         let first = self.ports.iter().find(|port| port.is_tcp);
         let target = match port {
             Some(port) if first.is_some_and(|first| std::ptr::eq(first, port)) => None,
@@ -299,10 +320,12 @@ impl<'a> App<'a, '_> {
                 return None;
             }
         };
+
         if protocol == "HTTP" {
             let path = path.text().unwrap_or_default();
             return Some(json!({ "http": format!("/{}", path.trim_start_matches('/')), "port": target }));
         }
+
         if protocol == "HTTPS" {
             check
                 .field
@@ -318,9 +341,11 @@ fn port_entries(port: &Port, is_published: bool) -> Vec<Value> {
     let Port { field, target, host, service, .. } = port;
     let protocols = [(port.is_tcp, false), (port.is_udp, true)].into_iter().filter(|(is_used, _)| *is_used);
     let mut entries: Vec<Value> = protocols.map(|(_, is_udp)| port.entry(is_udp)).collect();
+
     if *host == 0 && port.is_tcp && port.is_udp {
         field.note("TCP and UDP get different ports of the agent; the UDP port is at the end of `ports`");
     }
+
     let obstacle = match service {
         _ if *service == 0 || service == host => return entries,
         _ if !is_published => {
@@ -340,6 +365,7 @@ fn port_entries(port: &Port, is_published: bool) -> Vec<Value> {
             return entries;
         }
     };
+
     field.note(format!("the service port {service} is dropped: {obstacle}"));
     entries
 }

@@ -92,12 +92,14 @@ impl Declarations {
         for (key, entry) in top.take("volumes").entries() {
             volumes.insert(key.to_owned(), declare_volume(&entry, stack, key));
         }
+
         let mut files = BTreeMap::new();
         for section in ["configs", "secrets"] {
             for (key, entry) in top.take(section).entries() {
                 files.insert((section, key.to_owned()), declare_file(&entry, key));
             }
         }
+
         Self { stack: stack.to_owned(), local: LocalPaths::of(&top.take("services")), volumes, files }
     }
 
@@ -106,6 +108,7 @@ impl Declarations {
         let Some((volume, is_external)) = self.volumes.get(key) else {
             return user.fail(format!("{key:?} is not declared in `volumes` at the top level"));
         };
+
         user.reader.charge(volume.encoded_len()).ok()?;
         Some((volume.clone(), *is_external))
     }
@@ -115,6 +118,7 @@ impl Declarations {
         let Some(content) = self.files.get(&(section, key.to_owned())) else {
             return user.fail(format!("{key:?} is not declared in `{section}` at the top level"));
         };
+
         let secret = match content.as_ref()? {
             Content::Path(path) => {
                 return self.local.copy(user.reader, path).map_err(|error| user.error(error)).ok();
@@ -125,6 +129,7 @@ impl Declarations {
             Content::Variable(_, Some(value)) => inline_secret(value.clone().into()),
             Content::Secret(secret) => secret.clone(),
         };
+
         user.reader.charge(secret.encoded_len()).ok()?;
         Some(FileCopy { secret, ..FileCopy::default() })
     }
@@ -139,6 +144,7 @@ fn declare_volume(entry: &Field, stack: &str, key: &str) -> (DockerVolume, bool)
             "the name of a volume has at most {TEXT_ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"
         ));
     }
+
     let parameter: Vec<_> = draft.options.into_iter().map(|(key, value)| Parameter { key, value }).collect();
     let driver_options = (!parameter.is_empty()).then_some(Parameters { parameter });
     (DockerVolume { name, driver: draft.driver, driver_options }, draft.is_external)
@@ -151,6 +157,7 @@ fn declare_file(entry: &Field, key: &str) -> Option<Content> {
     } else {
         entry.get("name").ignore("only a stored secret has a name in the cluster");
     }
+
     if draft.contents.len() != 1 {
         return entry
             .fail("needs exactly one source: `file` or `content`, `environment`, or `external: true`");

@@ -90,6 +90,7 @@ impl Item {
 
     fn long(field: &Field) -> Option<Self> {
         let item = field.read(ITEM);
+
         let needs_source = item.kind() == Kind::Bind || (item.kind() == Kind::Volume && item.is_read_only);
         if item.target.is_empty() {
             return field.get("target").fail("this field is required");
@@ -97,11 +98,13 @@ impl Item {
         if needs_source && item.source.is_none() {
             return field.get("source").fail("this field is required");
         }
+
         if item.kind() == Kind::Tmpfs {
             field.get("source").refuse("a tmpfs has no source");
         } else {
             field.get("tmpfs").refuse("needs `type: tmpfs`");
         }
+
         Some(item)
     }
 
@@ -110,12 +113,14 @@ impl Item {
             let parts: Vec<_> = text.split(':').map(str::to_owned).collect();
             (parts.len() <= 3 && !parts.iter().take(2).any(String::is_empty)).then_some(parts)
         })?;
+
         let mut item = Self {
             source: parts.first().filter(|_| parts.len() > 1).cloned(),
             folder: field.resolve(""),
             target: parts.get(1).or(parts.first())?.clone(),
             ..Self::default()
         };
+
         for option in parts.iter().skip(2).flat_map(|options| options.split(',')) {
             match (option, MountOption::from_name(option)) {
                 (_, Some(known)) => item.options.push(known),
@@ -128,6 +133,7 @@ impl Item {
                 _ => field.remark(&format!("the unknown option {option:.32} is ignored, as in Compose")),
             }
         }
+
         Some(item)
     }
 

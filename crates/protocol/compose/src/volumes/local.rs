@@ -91,14 +91,17 @@ impl LocalPath {
             let location = path.canonicalize().unwrap_or_else(|_| normalized(&path));
             return Some(Self { key: Path::new("~").join(in_home), path, location });
         }
+
         let folder = item.folder.strip_prefix(reader.folder()).unwrap_or(&item.folder);
         // A file may be included through `$PWD`. The place of the checkout must not name the volume.
         let root = canonical(reader.folder()).unwrap_or_default();
         let folder = folder.strip_prefix(&root).unwrap_or(folder);
+
         let key = normalized(&folder.join(source));
         let path = if key.as_os_str().is_empty() { reader.resolve(".") } else { reader.resolve(&key) };
         let of_missing = |_| normalized(&root.join(&key));
         let location = path.canonicalize().unwrap_or_else(of_missing);
+
         Some(Self { key, path, location })
     }
 }
@@ -126,6 +129,7 @@ impl LocalPaths {
                 .filter(|local| !local.path.is_file());
             paths.written.extend(folders.map(|local| (local.location, local.key)));
         }
+
         paths
     }
 
@@ -142,6 +146,7 @@ impl LocalPaths {
             }
             Ok(copy)
         };
+
         let copy = self.copies.borrow_mut().entry(path.to_owned()).or_insert_with(read).clone()?;
         reader.charge(copy.secret.encoded_len())?;
         Ok(copy)
@@ -155,12 +160,14 @@ impl LocalPaths {
                 "{source:?} is in the home folder of another user; write an absolute path on the agent"
             ));
         }
+
         let local = LocalPath::of(field.reader, item)?;
         let is_missing =
             local.path.symlink_metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
         if is_missing && (item.must_exist || looks_like_file(source, &item.target)) {
             return field.fail(format!("{source:?} does not exist; create this file, or else this folder"));
         }
+
         let is_file = local.path.is_file();
         let copy = if is_missing {
             Ok(FileCopy::of(&[Entry::folder("")]))
@@ -168,6 +175,7 @@ impl LocalPaths {
             self.copy(field.reader, &local.path)
         };
         let copy = copy.map_err(|error| field.error(format!("{error}; otherwise {BRING_DATA}"))).ok()?;
+
         if let Some(other) = self.overlap(&local) {
             field.warn(format!(
                 "{source} and ./{} overlap, but are separate here: neither sees the changes of the other; to share files, mount the same folder",
@@ -177,6 +185,7 @@ impl LocalPaths {
         if is_file && !item.is_read_only {
             field.warn(format!("the instances get a read-only copy of {source}; add :ro, or mount a folder if they must write"));
         }
+
         if is_file || (item.is_read_only && self.written.get(&local.location) != Some(&local.key)) {
             if is_missing {
                 field.remark(
@@ -185,11 +194,13 @@ impl LocalPaths {
             }
             return Some(LocalSource::Copy(copy));
         }
+
         let name = volume_name(stack, &local.key);
         if !is_volume_name(&name) {
             return field
                 .fail(format!("\"{source:.80}\" is too long for the name of a volume; use a named volume"));
         }
+
         let rest = if copy.is_empty_folder {
             "; `mesarch stack volume list` shows it"
         } else {
@@ -243,6 +254,7 @@ fn volume_name(stack: &str, key: &Path) -> String {
         b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' => char::from(byte).to_string(),
         _ => format!("..{byte:02x}"),
     };
+
     let parts: Vec<String> =
         key.iter().map(|part| part.as_bytes().iter().copied().map(escape).collect()).collect();
     format!("{stack}_.{}", parts.join("."))

@@ -73,6 +73,7 @@ pub(crate) fn read(fields: &mut Mapping, runtime: Runtime, declarations: &Declar
         let field = fields.take(section);
         let items = field.items();
         field.check_count(items.len(), MOUNTS_MAX);
+
         for item in items.iter().take(MOUNTS_MAX) {
             let found = if section == "volumes" {
                 volume(item, runtime, declarations)
@@ -80,6 +81,7 @@ pub(crate) fn read(fields: &mut Mapping, runtime: Runtime, declarations: &Declar
                 file(item, section, runtime, declarations)
             };
             let Some((target, mount)) = found else { continue };
+
             let is_file = matches!(mount, Mount::File { .. });
             if let Some(reason) = file_targets::refusal(&target, runtime != Runtime::Command, is_file) {
                 item.error(format!("the target {target:?} {reason}"));
@@ -89,11 +91,13 @@ pub(crate) fn read(fields: &mut Mapping, runtime: Runtime, declarations: &Declar
             }
         }
     }
+
     check_files(&fields.field, &mounts);
     let mut result = Mounts::default();
     for (target, mount) in mounts {
         result.add(target, mount);
     }
+
     result.volumes.sort_by(|one, other| one.container_path.cmp(&other.container_path));
     let external_volumes: BTreeSet<_> = result.external_volumes.into_iter().collect();
     result.external_volumes = external_volumes.into_iter().collect();
@@ -107,6 +111,7 @@ fn check_files(service: &Field, mounts: &BTreeMap<String, Mount>) {
             "{conflict} or a copied folder; move it into that folder, or choose another target"
         ));
     }
+
     let copies: Vec<_> = mounts
         .values()
         .filter_map(|mount| match mount {
@@ -117,6 +122,7 @@ fn check_files(service: &Field, mounts: &BTreeMap<String, Mount>) {
         .collect();
     let bytes: usize = copies.iter().map(|copy| copy.bytes()).sum();
     let unpacked_bytes: usize = copies.iter().filter_map(|copy| copy.unpacked_bytes).sum();
+
     for (form, bytes, max) in
         [("compressed", bytes, FILES_BYTES_MAX), ("unpacked", unpacked_bytes, UNPACKED_BYTES_MAX)]
     {
@@ -145,6 +151,7 @@ impl Mounts {
                     let options = FileOptions { seed_of: Some(target.clone()), ..FileOptions::default() };
                     self.add_file(seed_path, seed, options);
                 }
+
                 self.external_volumes.extend(is_external.then(|| volume.name.clone()));
                 let source = Source {
                     r#type: Some(Type::DockerVolume.into()),
@@ -176,6 +183,7 @@ impl Mounts {
         if options != FileOptions::default() {
             self.file_options.insert(container_path.clone(), options);
         }
+
         let source =
             Source { r#type: Some(Type::Secret.into()), secret: Some(copy.secret), ..Source::default() };
         self.volumes.push(Volume {
@@ -231,6 +239,7 @@ fn file(
     if field.is_mapping() && !field.get("source").is_set() {
         field.get("source").error("this field is required");
     }
+
     let key = item.source?;
     let target = match item.target {
         Some(target) if runtime == Runtime::Command || target.starts_with('/') => target,
@@ -238,6 +247,7 @@ fn file(
         name if section == "secrets" => format!("/run/secrets/{}", name.as_ref().unwrap_or(&key)),
         name => format!("/{}", name.as_ref().unwrap_or(&key)),
     };
+
     Some((target, Mount::File { copy: declarations.file(section, &key, field)?, options: item.options }))
 }
 
@@ -284,11 +294,13 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
             }
         },
     };
+
     if runtime == Runtime::Command && matches!(mount, Mount::Anonymous | Mount::Named { .. }) {
         return field.fail(
             "a volume needs `image`; use an absolute path of the agent, or add :ro to a relative folder",
         );
     }
+
     let used: &[MountOption] = match &mount {
         Mount::Named { access, .. } | Mount::HostPath { access, .. } => &access.options,
         _ => &[],
@@ -299,6 +311,7 @@ fn volume(field: &Field, runtime: Runtime, declarations: &Declarations) -> Optio
             "the option {option} is ignored, because nocopy needs a named volume, and the others an absolute path"
         ));
     }
+
     Some((item.target, mount))
 }
 
@@ -307,17 +320,20 @@ fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Opt
     if item.must_exist {
         return field.fail("agents create a missing path only if it is written; remove `create_host_path`");
     }
+
     let options: Vec<_> =
         item.options.iter().copied().filter(|option| *option != MountOption::Nocopy).collect();
     if let Some(option) = options.first().filter(|_| runtime != Runtime::Docker) {
         return field.fail(format!("the option {} needs `image`", option.name()));
     }
+
     if path.ends_with("/docker.sock") {
         field.remark(
             "Docker's socket shows only the containers of one agent, and Mesarch undoes changes to them; a proxy finds all services at \
              /v1/discovery/traefik, and `stack deploy --pull` updates images",
         );
     }
+
     // Such a path usually comes from `$PWD`.
     let source = if field.is_mapping() { field.get("source") } else { field.clone() };
     let in_project = Path::new(path).strip_prefix(&field.reader.project).ok();
@@ -328,5 +344,6 @@ fn host_options(field: &Field, item: &Item, path: &str, runtime: Runtime) -> Opt
             relative.display()
         ));
     }
+
     Some(options)
 }

@@ -76,6 +76,7 @@ impl Draft<'_> {
         } else {
             (Runtime::Command, None)
         };
+
         self.rest("container", &container);
         found
     }
@@ -84,9 +85,11 @@ impl Draft<'_> {
         self.set("image", take(&mut docker.image));
         self.set("privileged", docker.privileged.take().filter(|is_privileged| *is_privileged));
         self.set("pull_policy", (docker.force_pull_image.take() == Some(true)).then_some("always"));
+
         let network = docker.network();
         docker.network = None;
         self.set("network_mode", (network != Network::Bridge).then(|| network.as_str_name().to_lowercase()));
+
         let mut entrypoint = None;
         for parameter in take(&mut docker.parameters) {
             if parameter.key == "entrypoint" && entrypoint.is_none() {
@@ -95,6 +98,7 @@ impl Draft<'_> {
                 self.untranslated("parameter", &parameter);
             }
         }
+
         self.rest("docker", &docker);
         entrypoint
     }
@@ -103,6 +107,7 @@ impl Draft<'_> {
     fn parameter(&mut self, parameter: &Parameter) -> Option<()> {
         let &(_, path, form) = PARAMETERS.iter().find(|(key, ..)| *key == parameter.key)?;
         let text = parameter.value.as_str();
+
         let (place, value) = match form {
             Form::List => {
                 self.push(path, text);
@@ -124,6 +129,7 @@ impl Draft<'_> {
                 (&mut self.field(path)[name], value)
             }
         };
+
         if !place.is_null() {
             return None;
         }

@@ -41,6 +41,7 @@ struct Draft<'a> {
 pub fn write(name: &str, definition: Definition) -> String {
     let mut shared = Shared { file: json!({ "name": name }), placeholders: BTreeSet::new() };
     shared.file["x-mesarch"]["user"] = yaml::literal(non_empty(definition.user));
+
     for mut service in definition.services {
         let name = take(&mut service.name);
         let mut draft = Draft { name: &name, fields: json!({}), shared: &mut shared };
@@ -48,9 +49,11 @@ pub fn write(name: &str, definition: Definition) -> String {
         draft.network(&mut service);
         draft.task(&mut service);
         draft.rest("service", &service);
+
         let fields = draft.fields;
         shared.file["services"][name.as_str()] = fields;
     }
+
     yaml::write(&shared.file)
 }
 
@@ -113,12 +116,14 @@ impl Draft<'_> {
         if !stem.starts_with(|letter: char| letter.is_ascii_alphabetic()) {
             stem.insert(0, '_');
         }
+
         let mut name = stem.clone();
         if self.shared.placeholders.contains(&name) {
             // No stem has two underscores in a row.
             name = format!("{stem}__{}", self.shared.placeholders.len());
         }
         self.shared.placeholders.insert(name.clone());
+
         let message = description(secret);
         let text = format!("${{{name}:?{message}}}");
         (name, text)

@@ -42,6 +42,7 @@ fn folder_of(volume: &str) -> Option<String> {
         path.push(escaped.unwrap_or(if first == b'.' { b'/' } else { first }));
         rest = rest.get(if escaped.is_some() { 4 } else { 1 }..)?;
     }
+
     String::from_utf8(path).ok()
 }
 
@@ -49,6 +50,7 @@ fn folder_of(volume: &str) -> Option<String> {
 fn take_seeds(volumes: &mut Vec<Volume>, service: &mut Service) -> Vec<Seed> {
     let named: Vec<_> =
         volumes.iter().filter_map(|volume| volume.source.as_ref()?.docker_volume.clone()).collect();
+
     let mut seeds = Vec::new();
     for volume in take(volumes) {
         match Seed::of(&volume).filter(|seed| named.iter().any(|named| seed.fills(named))) {
@@ -59,6 +61,7 @@ fn take_seeds(volumes: &mut Vec<Volume>, service: &mut Service) -> Vec<Seed> {
             None => volumes.push(volume),
         }
     }
+
     seeds
 }
 
@@ -67,6 +70,7 @@ fn item(kind: &str, source: &str, target: &str, is_read_only: bool, service: &mu
     if source.contains(':') || target.contains(':') || source.starts_with('.') {
         return json!({ "type": kind, "source": source, "target": target, "read_only": is_read_only.then_some(true) });
     }
+
     let mut options = if is_read_only { vec!["ro"] } else { Vec::new() };
     options.extend(service.mount_options.remove(target).unwrap_or_default().options().map(MountOption::name));
     let options = options.join(",");
@@ -89,6 +93,7 @@ impl Draft<'_> {
             let mut source = volume.source.take().unwrap_or_default();
             // The type follows from the field that is set.
             source.r#type = None;
+
             if let Some(secret) = source.secret.take() {
                 self.file(&target, &secret, service);
             } else if let Some(named) = source.docker_volume.take() {
@@ -110,9 +115,11 @@ impl Draft<'_> {
             } else {
                 self.untranslated("volume", &(&target, if is_read_only { "ro" } else { "rw" }));
             }
+
             self.rest(&format!("volume {target}"), &volume);
             self.rest(&format!("source of {target}"), &source);
         }
+
         for target in take(&mut service.anonymous_volumes) {
             self.push("volumes", json!({ "type": "volume", "target": target }));
         }
@@ -128,11 +135,13 @@ impl Draft<'_> {
         let declaration = yaml::literal(
             json!({ "name": name, "external": is_external, "driver": driver, "driver_opts": options }),
         );
+
         let declared = &mut self.shared.file["volumes"];
         let mut key = name;
         if declared.get(&key).is_some_and(|other| *other != declaration) {
             key = format!("{key}.{}", declared.as_object().map_or(0, Map::len));
         }
+
         declared[key.as_str()] = declaration;
         key
     }
@@ -142,10 +151,13 @@ impl Draft<'_> {
     fn file(&mut self, target: &str, secret: &Secret, service: &mut Service) {
         let (name, value) = self.placeholder(target, secret);
         let key = name.to_ascii_lowercase();
+
         let options = service.file_options.remove(target).unwrap_or_default();
         self.rest(&format!("seed {target}"), &options.seed_of);
+
         let field = if options.is_archive { "file" } else { "content" };
         self.shared.file["configs"][key.as_str()][field] = Value::String(value);
+
         let [uid, gid] = [options.uid, options.gid].map(|id| id.map(|id| id.to_string()));
         let mode = options.mode.map(|mode| format!("{mode:o}"));
         self.push(

@@ -22,12 +22,14 @@ impl Draft<'_> {
         self.set("deploy.mode", mode);
         self.set("deploy.replicas", service.replicas.take());
         self.set("deploy.labels", json!(take(&mut service.labels)));
+
         // The attempts of a job decide about its restarts.
         let restart = if take(&mut service.restart_only_on_failure) { "on-failure" } else { "always" };
         match service.job.take() {
             Some(job) => self.job(job),
             None => self.set("restart", restart),
         }
+
         for (path, millis) in [
             ("deploy.restart_policy.delay", service.restart_delay_ms.take()),
             ("x-mesarch.backoff_max", service.backoff_max_ms.take()),
@@ -37,9 +39,11 @@ impl Draft<'_> {
         ] {
             self.set(path, millis.map(duration));
         }
+
         self.set("x-mesarch.ephemeral", take(&mut service.is_ephemeral).then_some(true));
         self.update(service.update.take().unwrap_or_default());
         self.placement(service);
+
         for (other, condition) in take(&mut service.depends_on) {
             let condition = match Condition::try_from(condition).unwrap_or_default() {
                 Condition::Started => "service_started",
@@ -63,6 +67,7 @@ impl Draft<'_> {
             retry_unreachable,
             gang,
         } = job;
+
         self.set("x-mesarch.schedule", non_empty(schedule));
         self.set("x-mesarch.time_zone", non_empty(time_zone));
         self.set("x-mesarch.overlap", overlap.map(|overlap| overlap.as_str_name().to_lowercase()));
@@ -94,9 +99,11 @@ impl Draft<'_> {
                 None => self.untranslated("constraint", &constraint),
             }
         }
+
         for name in take(&mut service.spread) {
             self.push("deploy.placement.preferences", json!({ "spread": attribute(&name) }));
         }
+
         let limit = Some(take(&mut service.max_replicas_per_node)).filter(|limit| *limit > 0);
         self.set("deploy.placement.max_replicas_per_node", limit);
     }
@@ -105,6 +112,7 @@ impl Draft<'_> {
         self.set("ports", take(&mut service.ports).into_iter().map(port).collect::<Vec<_>>());
         self.set("expose", take(&mut service.exposed_ports).into_iter().map(port_range).collect::<Vec<_>>());
         self.set("x-mesarch.discovery", take(&mut service.is_discoverable).then_some(true));
+
         let aliases = take(&mut service.aliases);
         let mut keys = Vec::new();
         for name in take(&mut service.networks) {
@@ -113,15 +121,18 @@ impl Draft<'_> {
             self.shared.file["networks"][key.as_str()] = json!({ "name": name, "external": true });
             keys.push(key);
         }
+
         if !keys.is_empty() || !aliases.is_empty() {
             keys.insert(0, "default".to_owned());
         }
+
         if aliases.is_empty() {
             self.set("networks", keys);
         } else {
             let attachments = keys.into_iter().map(|key| (key, json!({ "aliases": aliases })));
             self.set("networks", attachments.collect::<serde_json::Map<_, _>>());
         }
+
         for (alias, other) in take(&mut service.links) {
             self.push("external_links", format!("{other}:{alias}"));
         }
@@ -140,6 +151,7 @@ fn comparison(constraint: &AttributeConstraint) -> Option<String> {
         }
         Selector::PseudoattributeType(_) => return None,
     };
+
     match constraint.predicate.predicate.as_ref()? {
         Predicate::TextEquals(text) => Some(format!("{name} == {}", text.value)),
         Predicate::TextNotEquals(text) => Some(format!("{name} != {}", text.value)),
@@ -161,9 +173,11 @@ fn port(port: Port) -> Value {
             _ => format!("{address}:{published}:{target}"),
         });
     }
+
     if host == 0 && address.is_empty() {
         return if is_udp { json!(format!("{target}/udp")) } else { json!(target) };
     }
+
     let published = Some(host).filter(|host| *host > 0);
     let host_ip = Some(address).filter(|address| !["", "0.0.0.0"].contains(&address.as_str()));
     json!({ "target": target, "published": published, "protocol": is_udp.then_some("udp"), "mode": "host", "host_ip": host_ip })

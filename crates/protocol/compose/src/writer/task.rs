@@ -35,6 +35,7 @@ impl Draft<'_> {
         let mut container = task.container.take().unwrap_or_default();
         self.mounts(take(&mut container.volumes), service);
         self.rest("labels", &labels);
+
         let (runtime, entrypoint) = self.container(container);
         self.command(
             task.command.take().unwrap_or_default(),
@@ -42,15 +43,18 @@ impl Draft<'_> {
             entrypoint,
             take(&mut service.entrypoint_words) as usize,
         );
+
         self.resources(&mut task);
         self.set("healthcheck.disable", take(&mut service.disable_check).then_some(true));
         self.set("healthcheck.start_interval", service.start_interval_ms.take().map(duration));
         if let Some(check) = task.health_check.take() {
             self.check(check, runtime);
         }
+
         let grace_period = task.kill_policy.take().and_then(|policy| policy.grace_period);
         let millis = grace_period.map(|period| period.nanoseconds.max(0).unsigned_abs() / 1_000_000);
         self.set("stop_grace_period", millis.filter(|millis| *millis != STOP_GRACE_PERIOD_MS).map(duration));
+
         self.rest("task", &task);
     }
 
@@ -74,14 +78,17 @@ impl Draft<'_> {
                 self.set("command", words);
             }
         }
+
         self.set("entrypoint", entrypoint);
         for variable in command.environment.take().unwrap_or_default().variables {
             self.variable(variable);
         }
+
         for mut uri in take(&mut command.uris) {
             self.push("x-mesarch.fetch", take(&mut uri.value));
             self.rest("fetch", &uri);
         }
+
         self.rest("command", &command);
     }
 
@@ -116,6 +123,7 @@ impl Draft<'_> {
                 ),
             }
         }
+
         self.set("deploy.resources.limits.cpus", task.limits.remove("cpus").map(|limit| number(limit.value)));
         self.set(
             "deploy.resources.limits.memory",
@@ -127,6 +135,7 @@ impl Draft<'_> {
         // The masters set the delay, and the type follows from the field that is set.
         check.delay_seconds = None;
         check.r#type = None;
+
         for (path, seconds) in [
             ("healthcheck.interval", check.interval_seconds.take()),
             ("healthcheck.timeout", check.timeout_seconds.take()),
@@ -135,6 +144,7 @@ impl Draft<'_> {
             self.set(path, seconds.map(|seconds| duration((seconds * 1000.0).round() as u64)));
         }
         self.set("healthcheck.retries", check.consecutive_failures.take());
+
         if let Some(mut command) = check.command.take() {
             match take_line(&mut command) {
                 Some(line) => self.set("healthcheck.test", line),
@@ -153,6 +163,7 @@ impl Draft<'_> {
             self.set("x-mesarch.check.port", Some(take(&mut tcp.port)).filter(|port| *port > 0));
             self.rest("check.tcp", &tcp);
         }
+
         self.rest("healthcheck", &check);
     }
 }

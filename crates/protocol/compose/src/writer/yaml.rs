@@ -42,6 +42,7 @@ fn lines(value: &Value) -> Vec<String> {
             let rank = |key: &str| ORDER.split(' ').position(|known| known == key).unwrap_or(usize::MAX);
             let mut entries: Vec<_> = entries.iter().collect();
             entries.sort_by_cached_key(|&(key, _)| (rank(key), key == "x-mesarch", key));
+
             for (key, value) in entries {
                 let key = quote(key);
                 let nested = lines(value);
@@ -54,12 +55,14 @@ fn lines(value: &Value) -> Vec<String> {
             }
         }
     }
+
     all
 }
 
 /// Quotes a text unless YAML 1.1 and 1.2 both read it as that text.
 fn quote(text: &str) -> String {
     const KEYWORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+
     let is_printable = |letter: char| matches!(letter, ' '..='~') || letter.is_alphanumeric();
     let is_word = |text: &str| text.starts_with(|letter: char| letter.is_ascii_alphabetic() || letter == '/');
     let is_amount = text.strip_suffix(['s', 'M']).is_some_and(|number| number.parse::<u32>().is_ok());
@@ -67,6 +70,7 @@ fn quote(text: &str) -> String {
     let is_keyword = KEYWORDS.contains(&text.to_lowercase().as_str());
     let has_yaml_syntax = text.ends_with([' ', ':']) || text.contains(": ") || text.contains(" #");
     let is_plain = starts_as_text && !is_keyword && !has_yaml_syntax;
+
     if text.chars().all(is_printable) {
         if is_plain {
             return text.to_owned();
@@ -75,6 +79,7 @@ fn quote(text: &str) -> String {
             return format!("'{}'", text.replace('\'', "''"));
         }
     }
+
     let escape = |letter: char| match letter {
         '"' | '\\' | '\n' | '\r' | '\t' => letter.escape_default().to_string(),
         _ if is_printable(letter) || letter > '\u{ffff}' => letter.to_string(),

@@ -22,6 +22,7 @@ pub fn refuse(status: StatusCode, reason: &str) -> ErrorResponse {
 pub fn method_not_allowed(allowed: &[&'static str]) -> Response<Body> {
     let quoted: Vec<String> = allowed.iter().map(|method| format!("'{method}'")).collect();
     let reason = format!("Expecting one of {{ {} }}", quoted.join(", "));
+
     let mut response = refusal(StatusCode::METHOD_NOT_ALLOWED, &reason);
     if let Ok(allowed) = HeaderValue::from_str(&allowed.join(", ")) {
         response.headers_mut().insert(header::ALLOW, allowed);
