@@ -430,6 +430,13 @@ async fn an_instance_stops_running_with_its_program_while_the_engine_does_not_an
     while !timeout(DEADLINE, requests.recv()).await.expect("in time").unwrap().contains("/wait") {}
 
     program.kill().await.unwrap();
+
+    // The report is due after 500 ms. The executor shares this thread, so a busy machine delays both alike,
+    // whereas one long sleep could end before the executor has run.
+    for _ in 0..20 {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    assert!(!script.updates.is_empty(), "no report within a second");
     assert_eq!(script.command_states(&[TaskKilling]).await.healthy, None);
 }
 
