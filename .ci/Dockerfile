@@ -10,5 +10,4 @@ RUN apt-get update && apt-get install --yes --no-install-recommends kmod procps 
 # The checkout belongs to the runner's user.
 RUN git config --system safe.directory /source
 
-ENV CARGO_INCREMENTAL=0
 WORKDIR /source
