@@ -168,8 +168,10 @@ pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec
     let mut holders = BTreeMap::<String, Vec<&str>>::new();
     for (name, spec) in &revision.services {
         let mut privileges = team.map(|team| lacking_privileges(team, user, spec)).unwrap_or_default();
-        if !privileges.is_empty() {
-            lines.push(format!("privileged service {name}: {}", describe_program(spec)));
+        if let Some(team) = team
+            && !privileges.is_empty()
+        {
+            lines.push(format!("privileged service {name}: {}", describe_program(team, spec)));
         }
 
         privileges.extend(privileged_values(&template_task(&spec.template)));
@@ -187,7 +189,7 @@ pub(super) fn describe(state: &State, stack: &Stack, revision: &Revision) -> Vec
 
 /// Describes what decides the program of a service. The rest of a plan shows only differences, and a member
 /// may have deployed all this before the service got its privileges.
-fn describe_program(spec: &ServiceSpec) -> String {
+fn describe_program(team: &Team, spec: &ServiceSpec) -> String {
     let task = template_task(&spec.template);
     let mut parts: Vec<_> = spec.template.image().iter().map(|image| format!("image {image}")).collect();
 
@@ -205,5 +207,12 @@ fn describe_program(spec: &ServiceSpec) -> String {
     let names = variables.map(|variable| &variable.name).filter(|name| *name != team::TEAM_VARIABLE);
     parts.extend(names.map(|name| format!("variable {name}")));
     parts.extend(files(&task).map(|(path, _)| format!("file {path}")));
+
+    for mount in task.container.iter().flat_map(|container| &container.volumes) {
+        let named = mount.source.as_ref().and_then(|source| source.docker_volume.as_ref());
+        if let Some(volume) = named.filter(|volume| team::of_volume(&volume.name) == Some(&team.name)) {
+            parts.push(format!("volume {} at {} (members can change it)", volume.name, mount.container_path));
+        }
+    }
     parts.join(", ")
 }

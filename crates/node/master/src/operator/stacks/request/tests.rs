@@ -726,6 +726,10 @@ fn the_plan_shows_all_that_a_privileged_service_gets() {
     task["command"] =
         json!({"shell": false, "arguments": ["-c", "/a"], "user": "root", "environment": variables});
     task["container"]["docker"]["parameters"] = json!([{"key": "entrypoint", "value": "tar"}]);
+    let mut code = with_volume_options("shop.code", &[])["container"]["volumes"][0].take();
+    code["container_path"] = json!("/opt");
+    code["mode"] = json!("RO");
+    task["container"]["volumes"].as_array_mut().unwrap().push(code);
     let mut file = definition("shop", task);
     file.services =
         (1..=7).map(|n| Service { name: format!("web{n}"), ..file.services[0].clone() }).collect();
@@ -733,8 +737,15 @@ fn the_plan_shows_all_that_a_privileged_service_gets() {
 
     let stack = cluster.0.state.stack("a").unwrap();
     let lines = describe(&cluster.0.state, stack, &stack.revisions[&1]);
-    for part in ["type=overlay", "o=lowerdir=/etc:/srv", "user (root)", "image db", "tar -c /a", "LD_PRELOAD"]
-    {
+    for part in [
+        "type=overlay",
+        "o=lowerdir=/etc:/srv",
+        "user (root)",
+        "image db",
+        "tar -c /a",
+        "LD_PRELOAD",
+        "shop.code at /opt (members",
+    ] {
         assert!(lines.iter().any(|line| line.contains(part) && line.contains("web7")), "{part}: {lines:#?}");
     }
 }
