@@ -43,7 +43,7 @@ async fn the_demo_prints_what_the_readme_shows_and_leaves_nothing_behind() -> Re
     command.env("MESARCH_INSECURE", "true");
 
     let ended = finish_within(WITHIN, command).await?;
-    ensure!(ended.status == 0, "{}{}", ended.out, ended.err);
+    ensure!(ended.status == 0, "{}{}The logs are in {}", ended.out, ended.err, folder.keep().display());
 
     let mut printed = ended.out.lines().map(without_time);
     for shown in output_in_readme().context("README.md shows no output of the demo")?.lines() {
