@@ -54,18 +54,6 @@ impl Report {
         let changes_members = is_same_term && lists_others && self.leader == known.leader;
         self.term > known.term || adds_leader || changes_members
     }
-
-    /// Returns the new leader if the session must change to it.
-    ///
-    /// `names` are the addresses of the current leader, and `handled_term` is the last term that was handled.
-    /// Each term is handled once, and only when its leader is known, because a term starts without a leader.
-    pub(super) fn new_leader(&self, names: &[String], handled_term: &mut u64) -> Option<&str> {
-        if self.leader.is_empty() || self.term <= *handled_term {
-            return None;
-        }
-        *handled_term = self.term;
-        (!names.contains(&self.leader)).then_some(&self.leader)
-    }
 }
 
 /// The newest report, which a background task updates until the watch is dropped.
@@ -239,23 +227,5 @@ mod tests {
         assert!(!Report { masters: vec!["x".to_owned()], ..report(2, "a") }.says_more_than(&before));
         assert_eq!(known(&given, &before), given);
         assert_eq!(known(&given, &reported), ["a", "b", "c"]);
-    }
-
-    #[test]
-    fn a_leader_is_detected_after_a_report_without_leader() {
-        let names = ["a".to_owned()];
-        let mut handled_term = 1;
-        for (reported, expect) in [
-            ((1, "b"), None),
-            ((2, ""), None),
-            ((2, "b"), Some("b")),
-            // The same leader under another name ends at most one stream.
-            ((2, "c"), None),
-            ((3, "a"), None),
-        ] {
-            let reported = report(reported.0, reported.1);
-            assert_eq!(reported.new_leader(&names, &mut handled_term), expect, "{reported:?}");
-        }
-        assert_eq!(handled_term, 3);
     }
 }

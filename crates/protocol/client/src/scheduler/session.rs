@@ -12,7 +12,7 @@ use futures::{FutureExt, StreamExt};
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use mesarch_mesos_api::{recordio, url::authority};
+use mesarch_mesos_api::recordio;
 use mesarch_types::backoff::doubled;
 use rand::seq::SliceRandom;
 use tokio::sync::mpsc::error::SendError;
@@ -41,6 +41,8 @@ const RESUME: &str = "mesarch-resume";
 const REQUESTED_ID: &str = "mesarch-stream-id";
 /// Header with the framework's cluster. A master of another cluster rejects the subscription.
 const CLUSTER: &str = "mesarch-cluster";
+/// Header with the Raft term in which the leader has accepted a subscription.
+const TERM: &str = "mesarch-term";
 /// First timeout for the response to SUBSCRIBE. It is needed because a suspended master accepts connections
 /// but never answers. It covers a commit on slow disks, and does not delay the requests to other masters.
 const ANSWER_TIMEOUT_FIRST: Duration = Duration::from_secs(8);
@@ -123,12 +125,11 @@ pub(super) struct Session {
     subscribe_timeout: Duration,
     asked_masters: AskedMasters,
     watch: LeaderWatch,
-    /// `watch` reports the leader of each term, and the report of another leader ends the stream. This is the
-    /// newest term that has done so. Each report may end only one stream, because the leader may advertise
-    /// another address than the one used here.
-    handled_term: u64,
-    /// Addresses of the current leader. Empty until the current stream has delivered SUBSCRIBED.
-    leader_addresses: Vec<String>,
+    /// The newest term whose leader has accepted or ended a stream. The leader of a later term ends the
+    /// stream. The term never decreases, so a report ends at most one stream.
+    term: u64,
+    /// True if the current stream has a known cluster and term, with which reports can be compared.
+    follows_reports: bool,
     /// The cluster that accepted the first subscription.
     cluster: OwnCluster,
     /// Addresses that have rejected SUBSCRIBE since the last subscription. A warning is logged once for each.
@@ -157,8 +158,8 @@ impl Session {
             subscribe_timeout: ANSWER_TIMEOUT_FIRST,
             asked_masters: AskedMasters::default(),
             watch,
-            handled_term: 0,
-            leader_addresses: Vec::new(),
+            term: 0,
+            follows_reports: false,
             cluster,
             rejecting_masters: BTreeSet::new(),
         }
@@ -367,9 +368,8 @@ impl Session {
     async fn read_stream(&mut self, mut stream: Stream) -> StreamError {
         let mut decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
         let mut silence_max = self.silence_max(HEARTBEAT_DEFAULT);
-        // The addresses of this leader are unknown until SUBSCRIBED. Reports are ignored until then, because
-        // a report about this leader must not end its own stream.
-        self.leader_addresses.clear();
+        // The cluster of this leader is unknown until SUBSCRIBED.
+        self.follows_reports = false;
 
         loop {
             let frame = tokio::select! {
@@ -379,7 +379,7 @@ impl Session {
                     Ok(Some(Err(error))) => return StreamError::Lost(error.to_string()),
                     Ok(Some(Ok(frame))) => frame,
                 },
-                Ok(()) = self.watch.reports.changed(), if !self.leader_addresses.is_empty() => {
+                Ok(()) = self.watch.reports.changed(), if self.follows_reports => {
                     match self.reported_leader() {
                         Some(leader) => return StreamError::Lost(format!("{leader} is the new leader")),
                         None => continue,
@@ -479,7 +479,7 @@ impl Session {
                 permit = &mut permit => {
                     return permit.map_err(|_: SendError<()>| StreamError::Ended(Ended::Closed));
                 }
-                Ok(()) = self.watch.reports.changed(), if !self.leader_addresses.is_empty() => self.reported_leader(),
+                Ok(()) = self.watch.reports.changed(), if self.follows_reports => self.reported_leader(),
             };
             if let Some(leader) = newer {
                 return Err(StreamError::Lost(format!("{leader} is the new leader")));
@@ -487,11 +487,17 @@ impl Session {
         }
     }
 
-    /// The leader in the newest report, if it is not the current one.
+    /// Returns the leader in the newest report, if it has replaced the leader of the stream.
     fn reported_leader(&mut self) -> Option<String> {
         self.watch.reports.mark_unchanged();
         let report = self.watch.newest();
-        report.new_leader(&self.leader_addresses, &mut self.handled_term).map(str::to_owned)
+        // A term begins without a leader, and the old one may serve until the election is over.
+        if report.term <= self.term || report.leader.is_empty() {
+            return None;
+        }
+
+        self.term = report.term;
+        Some(report.leader)
     }
 
     /// Starts a new subscription: calls can be sent, and the next SUBSCRIBE resumes this stream.
@@ -501,8 +507,12 @@ impl Session {
         self.last_stream = Some(stream.stream_id.clone());
         self.requested_id = Uuid::new_v4().to_string();
         self.subscription_state.set_id(subscribed.framework_id.clone());
-        self.leader_addresses = leader_addresses(&stream.leader, subscribed.master_info.as_ref());
         self.rejecting_masters.clear();
+
+        if let Some(term) = term(&stream.response) {
+            self.term = self.term.max(term);
+            self.follows_reports = true;
+        }
 
         if let Some(cluster) = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id)) {
             let is_first_cluster = self.cluster.set(cluster.to_owned()).is_ok();
@@ -603,21 +613,6 @@ enum StreamError {
     Ended(Ended),
 }
 
-/// All addresses that a report may use for the current leader.
-fn leader_addresses(asked: &str, info: Option<&v1::MasterInfo>) -> Vec<String> {
-    let mut leader_addresses = vec![asked.to_owned()];
-    if let Some(address) = info.and_then(|info| info.address.as_ref()) {
-        let hosts = address.ip.iter().chain(&address.hostname);
-        leader_addresses.extend(hosts.map(|host| authority(host, address.port)));
-    }
-    if let Some(info) = info
-        && let Some(host) = &info.hostname
-    {
-        leader_addresses.push(authority(host, info.port));
-    }
-    leader_addresses
-}
-
 /// The cluster in a master's id, which has the form `<cluster>-M<number>`. Apache Mesos masters have other
 /// ids.
 fn cluster_of(master: &str) -> Option<&str> {
@@ -627,6 +622,10 @@ fn cluster_of(master: &str) -> Option<&str> {
 
 fn stream_id(response: &Response<Incoming>) -> Option<Arc<str>> {
     response.headers().get(STREAM_ID)?.to_str().ok().map(Arc::from)
+}
+
+fn term(response: &Response<Incoming>) -> Option<u64> {
+    response.headers().get(TERM)?.to_str().ok()?.parse().ok()
 }
 
 /// Random order in which the masters are asked. The master that was just lost comes last.

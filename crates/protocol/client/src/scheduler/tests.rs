@@ -373,7 +373,7 @@ async fn masters_of_another_cluster_are_ignored() {
     let connect = tokio::spawn(connect);
     let stream = master.request().await;
     assert_eq!(stream.header("mesarch-cluster"), None);
-    stream.subscribed_by(Some(OWN_MASTER), "s1", "F1").await;
+    stream.subscribed_by(OWN_MASTER, "s1", "F1").await;
     let mut scheduler = connect.await.unwrap().unwrap();
     assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { .. }));
     drop(stream);
@@ -382,10 +382,10 @@ async fn masters_of_another_cluster_are_ignored() {
     // A proxy may drop the header, so that the master accepts the subscription.
     let stream = foreign.request().await;
     assert_eq!(stream.header("mesarch-cluster"), Some("01010101-0101-0101-0101-010101010101"));
-    stream.subscribed_by(Some(&format!("{FOREIGN_CLUSTER}-M1")), "s9", "F9").await;
+    stream.subscribed_by(&format!("{FOREIGN_CLUSTER}-M1"), "s9", "F9").await;
     let again = master.request().await;
     assert_eq!(again.header("mesarch-resume"), Some("s1"));
-    again.subscribed_by(Some(OWN_MASTER), "s1", "F1").await;
+    again.subscribed_by(OWN_MASTER, "s1", "F1").await;
     assert!(matches!(scheduler.next().await.unwrap(), Event::Disconnected { .. }));
     let Event::Subscribed { framework, .. } = scheduler.next().await.unwrap() else {
         panic!("the own master")
@@ -525,6 +525,27 @@ async fn a_silent_leader_is_left_when_another_master_names_a_new_one() {
 }
 
 #[tokio::test]
+async fn only_the_leader_of_a_later_term_ends_a_stream() {
+    let mut leader = FakeMaster::start().await;
+    let (teller, leads) = start_teller().await;
+    let mut scheduler = Scheduler::start(Options::new(vec![teller, leader.address.clone()], framework("f")));
+    let stream = leader.request().await;
+    stream.subscribed_in_term(2, "s1", "F1").await;
+    assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { .. }));
+
+    // A slow follower reports an earlier leader, this leader under another name, and then an election.
+    for (term, name) in [(1, "earlier:5050"), (2, "alias:5050"), (3, "")] {
+        leads.send_replace(link::LeaderChange { term, leader: name.to_owned(), ..Default::default() });
+        let event = timeout(Duration::from_millis(300), scheduler.next()).await;
+        assert!(event.is_err(), "after the report of term {term}: {event:?}");
+    }
+
+    leads.send_replace(link::LeaderChange { term: 3, leader: "next:5050".to_owned(), ..Default::default() });
+    let event = timeout(WITHIN, scheduler.next()).await.unwrap().unwrap();
+    assert!(matches!(&event, Event::Disconnected { reason } if reason.contains("next:5050")), "{event:?}");
+}
+
+#[tokio::test]
 async fn a_sick_follower_does_not_hide_a_new_leader() {
     let mut old = FakeMaster::start().await;
     let mut next = FakeMaster::start().await;
@@ -607,7 +628,7 @@ async fn the_leader_of_another_cluster_is_ignored() {
     let options = Options::new(vec![teller, leader.address.clone()], framework("f"));
     let connect = tokio::spawn(Scheduler::connect(options));
     let stream = leader.request().await;
-    stream.subscribed_by(Some(OWN_MASTER), "s1", "F1").await;
+    stream.subscribed_by(OWN_MASTER, "s1", "F1").await;
     let mut scheduler = connect.await.unwrap().unwrap();
     assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { .. }));
     let foreign = "127.0.0.1:9".to_owned();

@@ -31,6 +31,8 @@ const ACKNOWLEDGEMENTS_MAX: usize = 256;
 
 /// Header with the stream id of a call.
 const STREAM_ID: HeaderName = HeaderName::from_static("mesos-stream-id");
+/// Header with the term of the leader that has accepted a subscription.
+const TERM: HeaderName = HeaderName::from_static("mesarch-term");
 
 /// A decoded and well-formed call.
 struct ParsedCall {
@@ -148,6 +150,7 @@ async fn subscribe(
     }
     let requested = StreamRequest::read(|name| headers.get(name)?.to_str().ok())?;
 
+    let term = leader.term;
     let reader = Reader { caller, form: EventEncoding::Record(content_type) };
     // The validation has checked that the field is present.
     let subscribe = call.subscribe.unwrap_or_default();
@@ -171,6 +174,8 @@ async fn subscribe(
     let mut response = Response::new(body);
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(content_type.as_str()));
+    // With the term, a scheduler can tell a report of the next leader from a late report of an earlier one.
+    headers.insert(TERM, term.into());
     // The id is a UUID that was generated here or validated.
     if let Ok(id) = HeaderValue::from_str(id.as_str()) {
         headers.insert(STREAM_ID, id);
