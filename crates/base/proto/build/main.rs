@@ -9,6 +9,7 @@ mod json;
 mod names;
 mod required;
 mod schema;
+mod services;
 mod shapes;
 
 use std::error::Error;
@@ -16,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 use heck::ToSnakeCase;
+use prost_build::Config;
 use prost_types::{DescriptorProto, FileDescriptorSet, field_descriptor_proto::Type};
-use tonic_prost_build::Builder;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?).join("../../../proto").canonicalize()?;
@@ -76,30 +77,28 @@ fn write_descriptors(descriptors: &FileDescriptorSet, path: &Path) -> io::Result
 
 /// Generates messages and gRPC services, one file per package, and `modules.rs`, which nests them like the
 /// packages.
-///
-/// Clients can be created only from a channel. The caller can then set timeouts and limits for the channel.
-/// In addition, the generated function `connect` would conflict with a gRPC method of that name.
 fn generate_messages(mut descriptors: FileDescriptorSet) -> io::Result<()> {
     for message in descriptors.file.iter_mut().flat_map(|file| &mut file.message_type) {
         remove_deprecation(message);
     }
 
-    with_cluster_json(tonic_prost_build::configure(), &descriptors)
-        .bytes(".")
-        .btree_map(".")
+    let mut config = Config::new();
+    derive_cluster_json(&mut config, &descriptors);
+    config
+        .bytes(["."])
+        .btree_map(["."])
         .skip_debug([".mesarch.instructions.TeamLogin"])
-        .build_transport(false)
-        .codec_path("crate::codec::PreallocatingCodec")
+        .service_generator(Box::new(services::Generator))
         .include_file("modules.rs")
         .compile_fds(descriptors)
 }
 
 /// Derives JSON for the messages of `mesarch.v1.cluster`, and names in lower case for its enums.
-fn with_cluster_json(builder: Builder, descriptors: &FileDescriptorSet) -> Builder {
+fn derive_cluster_json(config: &mut Config, descriptors: &FileDescriptorSet) {
     const PACKAGE: &str = ".mesarch.v1.cluster";
     let names = "#[derive(strum::Display, strum::EnumString, strum::IntoStaticStr, strum::VariantArray)]\n\
                  #[strum(serialize_all = \"snake_case\")]";
-    let mut builder = builder
+    config
         .enum_attribute(PACKAGE, names)
         .message_attribute(PACKAGE, "#[derive(serde::Serialize)]")
         .message_attribute(format!("{PACKAGE}.Amounts"), "#[serde(transparent)]");
@@ -112,13 +111,12 @@ fn with_cluster_json(builder: Builder, descriptors: &FileDescriptorSet) -> Build
                 Some((outer, inner)) => format!("{}::{inner}", outer.to_snake_case()),
                 None => name.to_owned(),
             };
-            builder = builder.field_attribute(
+            config.field_attribute(
                 format!("{PACKAGE}.{}.{}", message.name(), field.name()),
                 format!("#[serde(serialize_with = \"crate::cluster_json::name::<{path}, _>\")]"),
             );
         }
     }
-    builder
 }
 
 /// Removes the deprecation of fields. Fields that Mesos has deprecated are still part of its API, so a

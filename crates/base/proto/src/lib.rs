@@ -5,6 +5,7 @@
 //! - `mesos::internal`: the messages of Mesos' native drivers
 //! - `api`, `cluster` and `stack`: our stable packages `mesarch.v1.*`
 //! - `raft`, `link` and others: our other packages `mesarch.*`, with gRPC clients and servers
+//! - [`grpc`]: the code that all gRPC clients and servers share
 //! - [`json`]: the JSON mapping for `mesos::v1`
 //! - [`fields`]: single fields of encoded messages
 //! - [`required`]: the check for required fields
@@ -22,8 +23,8 @@ pub use generated::*;
 
 pub mod budget;
 mod cluster_json;
-pub mod codec;
 pub mod fields;
+pub mod grpc;
 mod instance_report;
 pub mod json;
 pub mod required;

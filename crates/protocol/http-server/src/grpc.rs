@@ -1,36 +1,33 @@
 //! gRPC calls on the same port and with the same limits as HTTP requests. Messages are handled as bytes.
 
-use std::{
-    convert::Infallible,
-    pin::Pin,
-    sync::LazyLock,
-    task::{Context, Poll},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::LazyLock, time::Duration};
 
 use axum::body::Body;
 use bytes::Bytes;
-use futures::{FutureExt, Stream, future::BoxFuture};
+use futures::FutureExt;
 use http::{HeaderMap, HeaderName, Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
+use mesarch_proto::{
+    FILE_DESCRIPTOR_SET,
+    grpc::{Server, StreamingFuture, UnaryFuture, routes},
+};
 use tokio::time::{Instant, sleep_until};
 use tonic::{
     Status,
     metadata::{AsciiMetadataKey, MetadataMap},
-    server::{Grpc, NamedService, ServerStreamingService, UnaryService},
     service::Routes,
 };
+use tonic_health::pb::health_server::{Health, HealthServer};
 use tower::ServiceExt;
 
-use crate::{BodyError, BodyReader, ByteBudget, BytesCodec, RequestContext, RequestStream, server::refusal};
+use crate::{BodyError, BodyReader, ByteBudget, RequestContext, RequestStream, server::refusal};
+
+pub use mesarch_proto::grpc::Outgoing;
 
 /// The gRPC services of a server.
 pub type Services = Routes;
-
-/// A stream of response messages.
-pub type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Metadata key for the leader's client address (`host:port`), in responses of masters that do not lead.
 pub const LEADER: &str = "mesarch-leader";
@@ -60,22 +57,28 @@ static UNREAD: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(UNREAD_BY
 /// Header with the timeout of a call.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
-/// Adds reflection for the services `names` and the health service. Includes the versions v1 and v1alpha,
-/// because tools use either of them. `descriptors` is an encoded file descriptor set.
-///
-/// # Errors
-/// Fails if the descriptors are invalid.
-pub fn reflected(
+/// Combines `servers` with the services for health checks and reflection.
+pub fn services(servers: &[Server], health: impl Health) -> Services {
+    let services = routes(servers).add_service(HealthServer::new(health));
+
+    // The descriptors are compiled in, so this does not fail. Without them only reflection would be missing.
+    with_reflection(services.clone(), servers).unwrap_or_else(|error| {
+        tracing::error!(%error, "gRPC reflection is not served");
+        services
+    })
+}
+
+/// Adds the versions v1 and v1alpha of reflection, because tools use either of them.
+fn with_reflection(
     services: Services,
-    names: &[&'static str],
-    descriptors: &'static [u8],
+    servers: &[Server],
 ) -> Result<Services, tonic_reflection::server::Error> {
     let builder = || {
         let builder = tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(descriptors)
+            .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .with_service_name(HEALTH);
-        names.iter().fold(builder, |builder, name| builder.with_service_name(*name))
+        servers.iter().fold(builder, |builder, server| builder.with_service_name(server.name()))
     };
     Ok(services.add_service(builder().build_v1()?).add_service(builder().build_v1alpha()?))
 }
@@ -266,11 +269,6 @@ pub fn message_of(frame: &Bytes) -> Bytes {
     frame.slice(start..)
 }
 
-/// Future of a unary response.
-pub type UnaryFuture = BoxFuture<'static, Result<tonic::Response<Bytes>, Status>>;
-/// Future of a streaming response.
-pub type StreamingFuture = BoxFuture<'static, Result<tonic::Response<Outgoing<Bytes>>, Status>>;
-
 /// Handler of a gRPC method.
 #[derive(Debug)]
 pub enum Method<S> {
@@ -282,101 +280,33 @@ pub enum Method<S> {
     Bidirectional(fn(S, tonic::Request<RequestStream>) -> StreamingFuture),
 }
 
-/// A gRPC service whose requests and responses are encoded messages.
+/// A gRPC service whose requests and responses are encoded messages. Its handlers can check required fields
+/// before they decode a request, as for HTTP, and can send events in the form in which they were queued.
 pub trait BytesService: Clone + Send + Sync + 'static {
     /// Full name of the service, including its package.
     const NAME: &'static str;
 
     /// Returns the method `name`, given without package and service.
     fn method(name: &str) -> Option<Method<Self>>;
-}
 
-/// Adapter that serves an implementation of [`BytesService`].
-#[derive(Clone, Debug)]
-pub struct Service<S> {
-    methods: S,
-    call_bytes_max: usize,
-}
-
-impl<S> Service<S> {
-    /// Creates the adapter. `call_bytes_max` is the maximum size of a request message.
-    pub fn new(methods: S, call_bytes_max: usize) -> Self {
-        Self { methods, call_bytes_max }
-    }
-}
-
-impl<S: BytesService> NamedService for Service<S> {
-    const NAME: &'static str = S::NAME;
-}
-
-impl<S: BytesService, B> tower::Service<Request<B>> for Service<S>
-where
-    B: http_body::Body<Data = Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send + 'static,
-{
-    type Response = Response<tonic::body::Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: Request<B>) -> Self::Future {
-        let methods = self.methods.clone();
-        let mut grpc = Grpc::new(BytesCodec).apply_max_message_size_config(Some(self.call_bytes_max), None);
-        let name = request.uri().path().rsplit('/').next().unwrap_or_default();
-
-        match S::method(name) {
-            Some(Method::Unary(answer)) => {
-                async move { Ok(grpc.unary(Unary { methods, answer }, request).await) }.boxed()
+    /// Creates the server. `call_bytes_max` is the maximum size of a request message.
+    fn into_server(self, call_bytes_max: usize) -> Server {
+        let server = Server::new(Self::NAME, move |name, call| {
+            let service = self.clone();
+            match Self::method(name) {
+                Some(Method::Unary(answer)) => {
+                    call.unary_bytes(Box::new(move |request| answer(service, request)))
+                }
+                Some(Method::Streaming(answer)) => {
+                    call.server_streaming_bytes(Box::new(move |request| answer(service, request)))
+                }
+                Some(Method::Bidirectional(answer)) => call.streaming_bytes(|request| {
+                    answer(service, request.map(|body| RequestStream::new(Body::new(body))))
+                }),
+                None => call.unimplemented(),
             }
-            Some(Method::Streaming(answer)) => {
-                async move { Ok(grpc.server_streaming(Streaming { methods, answer }, request).await) }.boxed()
-            }
-            Some(Method::Bidirectional(answer)) => {
-                let (mut parts, body) = request.into_parts();
-                let mut messages = tonic::Request::new(RequestStream::new(Body::new(body)));
-                *messages.extensions_mut() = std::mem::take(&mut parts.extensions);
-
-                // tonic only writes the response.
-                let mut responses = Some(answer(methods, messages));
-                let service =
-                    tower::service_fn(move |_| responses.take().expect("a request is answered once"));
-                async move { Ok(grpc.streaming(service, Request::from_parts(parts, Body::empty())).await) }
-                    .boxed()
-            }
-            None => async { Ok(Status::unimplemented("no such method").into_http()) }.boxed(),
-        }
-    }
-}
-
-struct Unary<S> {
-    methods: S,
-    answer: fn(S, tonic::Request<Bytes>) -> UnaryFuture,
-}
-
-impl<S: BytesService> UnaryService<Bytes> for Unary<S> {
-    type Response = Bytes;
-    type Future = UnaryFuture;
-
-    fn call(&mut self, request: tonic::Request<Bytes>) -> UnaryFuture {
-        (self.answer)(self.methods.clone(), request)
-    }
-}
-
-struct Streaming<S> {
-    methods: S,
-    answer: fn(S, tonic::Request<Bytes>) -> StreamingFuture,
-}
-
-impl<S: BytesService> ServerStreamingService<Bytes> for Streaming<S> {
-    type Response = Bytes;
-    type ResponseStream = Outgoing<Bytes>;
-    type Future = StreamingFuture;
-
-    fn call(&mut self, request: tonic::Request<Bytes>) -> StreamingFuture {
-        (self.answer)(self.methods.clone(), request)
+        });
+        server.max_decoding_message_size(call_bytes_max)
     }
 }
 

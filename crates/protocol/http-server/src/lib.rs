@@ -27,7 +27,6 @@
 mod admission;
 mod body;
 mod byte_budget;
-mod bytes_codec;
 mod caller;
 mod connection_timeouts;
 mod content_encoding;
@@ -51,7 +50,6 @@ mod unread_responses;
 pub use admission::{Admission, EndpointAccess};
 pub use body::{BodyError, BodyLimits, BodyReader, BufferedBody};
 pub use byte_budget::ByteBudget;
-pub use bytes_codec::BytesCodec;
 pub use caller::{AuthenticationError, Caller, CallerKind, Client};
 pub use connection_timeouts::{ConnectionTimeouts, RequestGuard};
 pub use content_encoding::ContentEncoding;

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, stream};
-use mesarch_http_server::grpc::{self, BytesService, Method, Outgoing, Service, Services};
+use mesarch_http_server::grpc::{self, BytesService, Method, Outgoing, Services};
 use mesarch_mesos_api::{ApiMessage, ContentType, decode, recordio::RECORD_BYTES_MAX};
 use mesarch_proto::{
-    FILE_DESCRIPTOR_SET,
     api::{agent_operator_server, executor_server},
     mesos::v1::{
         agent,
@@ -17,9 +16,7 @@ use mesarch_proto::{
 use mesarch_types::ContainerId;
 use tonic::{Code, Request, Response, Status};
 use tonic_health::pb::{
-    HealthCheckRequest, HealthCheckResponse,
-    health_check_response::ServingStatus,
-    health_server::{Health, HealthServer},
+    HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
 
 use crate::{
@@ -40,14 +37,11 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Creates all gRPC services of this agent.
 pub(super) fn services(context: &HandlerContext) -> Services {
-    let services = Services::new(HealthServer::new(AgentHealth(context.progress.clone())))
-        .add_service(Service::new(Operator(context.clone()), RECORD_BYTES_MAX))
-        .add_service(Service::new(Executor(context.clone()), RECORD_BYTES_MAX));
-    // The descriptors are compiled in, so this should not fail. Only reflection depends on them.
-    grpc::reflected(services.clone(), &SERVICES, FILE_DESCRIPTOR_SET).unwrap_or_else(|error| {
-        tracing::error!(%error, "gRPC reflection is not available");
-        services
-    })
+    let servers = [
+        Operator(context.clone()).into_server(RECORD_BYTES_MAX),
+        Executor(context.clone()).into_server(RECORD_BYTES_MAX),
+    ];
+    grpc::services(&servers, AgentHealth(context.progress.clone()))
 }
 
 fn parse_call<M: ApiMessage>(bytes: &Bytes) -> Result<Box<M>, Status> {

@@ -1,15 +1,16 @@
 //! A simulated master that is controlled by the test and uses the real gRPC link.
 
-use std::{net::SocketAddr, pin::Pin, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use mesarch_proto::{
+    grpc::{Outgoing, routes},
     instructions::Instructions,
     link::{
         Acknowledged, Attached, CheckInReply, CheckInRequest, FromAgent, KillTask, LaunchId, LeaderChange,
         ResourceVersion, Resources, RunTask, RunTaskGroup, SecretValue, TaskKey, ToAgent, Update,
         WatchLeaderRequest,
-        agent_link_server::{AgentLink, AgentLinkServer},
+        agent_link_server::{self, AgentLink},
         from_agent, secret_value, to_agent,
     },
     mesos::v1::{FrameworkInfo, Resource, TaskInfo, TaskState, TaskStatus},
@@ -20,7 +21,7 @@ use tokio::{
     time::timeout,
 };
 use tokio_stream::{
-    Stream, StreamExt,
+    StreamExt,
     wrappers::{ReceiverStream, TcpListenerStream, WatchStream},
 };
 use tonic::{Request, Response, Status, Streaming};
@@ -33,12 +34,12 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 pub(crate) const AGENT: &str = "cluster-1-S0";
 pub(crate) const FRAMEWORK: &str = "cluster-1-0001";
 
-type Outgoing = mpsc::Sender<Result<ToAgent, Status>>;
+type MessageSender = mpsc::Sender<Result<ToAgent, Status>>;
 
 /// The server side of one link.
 struct Opened {
     incoming: Streaming<FromAgent>,
-    outgoing: Outgoing,
+    outgoing: MessageSender,
 }
 
 struct Service {
@@ -46,19 +47,15 @@ struct Service {
     opened: mpsc::Sender<Opened>,
 }
 
-#[tonic::async_trait]
 impl AgentLink for Service {
-    type ConnectStream = ReceiverStream<Result<ToAgent, Status>>;
-    type WatchLeaderStream = Pin<Box<dyn Stream<Item = Result<LeaderChange, Status>> + Send>>;
-
     async fn connect(
         &self,
         request: Request<Streaming<FromAgent>>,
-    ) -> Result<Response<Self::ConnectStream>, Status> {
+    ) -> Result<Response<Outgoing<ToAgent>>, Status> {
         let (outgoing, receiver) = mpsc::channel(64);
         let opened = Opened { incoming: request.into_inner(), outgoing };
         self.opened.send(opened).await.map_err(|_| Status::unavailable("the test is over"))?;
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
 
     async fn check_in(&self, _: Request<CheckInRequest>) -> Result<Response<CheckInReply>, Status> {
@@ -68,7 +65,7 @@ impl AgentLink for Service {
     async fn watch_leader(
         &self,
         _: Request<WatchLeaderRequest>,
-    ) -> Result<Response<Self::WatchLeaderStream>, Status> {
+    ) -> Result<Response<Outgoing<LeaderChange>>, Status> {
         Ok(Response::new(Box::pin(WatchStream::new(self.change.clone()).map(Ok))))
     }
 }
@@ -88,8 +85,8 @@ impl Master {
         let address = listener.local_addr().unwrap();
         let (change, receiver) = watch::channel(LeaderChange::default());
         let (opened, links) = mpsc::channel(8);
-        let service = AgentLinkServer::new(Service { change: receiver, opened });
-        let server = tonic::transport::Server::builder().add_service(service);
+        let service = agent_link_server::server(Service { change: receiver, opened });
+        let server = tonic::transport::Server::builder().add_routes(routes(&[service]));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         Self { address, change, links, link: None, term: 0 }
     }

@@ -4,7 +4,8 @@ use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
-use mesarch_proto::raft::raft_server::{RaftServer, SERVICE_NAME};
+use mesarch_proto::grpc::Server;
+use mesarch_proto::raft::raft_server::{self, SERVICE_NAME};
 use mesarch_security::Fingerprint;
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
@@ -79,7 +80,7 @@ impl KeyCheck {
 /// Middleware around the Raft service.
 #[derive(Clone)]
 pub(super) struct Admission {
-    server: RaftServer<Service>,
+    server: Server,
     verifier: PeerVerifier,
     raft: Raft,
     keys: KeyCheck,
@@ -92,7 +93,7 @@ impl Admission {
         let raft = service.raft.clone();
         let election = service.election.clone();
         let rollback_guard = service.rollback_guard.clone();
-        let server = RaftServer::new(service)
+        let server = raft_server::server(service)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
 
@@ -122,9 +123,13 @@ impl Admission {
         Ok(Sender { node, keyed: key.map(|key| (key, self.keys.clone())) })
     }
 
-    async fn answer(mut self, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
+    async fn answer(self, mut request: Request<Body>) -> Result<Response<Body>, Infallible> {
         if request.uri().path() == CLUSTER_PATH {
-            return self.server.max_decoding_message_size(CLUSTER_REQUEST_BYTES_MAX).call(request).await;
+            return Ok(self
+                .server
+                .max_decoding_message_size(CLUSTER_REQUEST_BYTES_MAX)
+                .answer(request)
+                .await);
         }
 
         let metadata = MetadataMap::from_headers(request.headers().clone());
@@ -137,7 +142,7 @@ impl Admission {
 
         let from = sender.node;
         request.extensions_mut().insert(sender);
-        let mut response = self.server.call(request).await?;
+        let mut response = self.server.answer(request).await;
         response.headers_mut().extend(self.verifier.reply_header(from).into_headers());
         Ok(response)
     }

@@ -1,11 +1,11 @@
 //! Server for the Raft service, which the other masters call. [`Service`] has one method for each request.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, future, stream};
+use mesarch_proto::grpc::Outgoing;
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_server::Raft as RaftService;
 use mesarch_storage::restore::TERMS_SKIPPED;
@@ -132,17 +132,11 @@ pub(crate) struct Service {
     pub(crate) client: String,
 }
 
-type Replies<T = pb::AppendReply> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
-#[tonic::async_trait]
 impl RaftService for Service {
-    type StreamAppendStream = Replies;
-    type HeartbeatsStream = Replies<pb::Heartbeat>;
-
     async fn heartbeats(
         &self,
         request: Request<Streaming<pb::Heartbeat>>,
-    ) -> Result<Response<Self::HeartbeatsStream>, Status> {
+    ) -> Result<Response<Outgoing<pb::Heartbeat>>, Status> {
         let sender = sender(&request)?;
         let raft = self.raft.clone();
         let verifier = self.verifier.clone();
@@ -162,7 +156,7 @@ impl RaftService for Service {
     async fn stream_append(
         &self,
         request: Request<Streaming<pb::AppendRequest>>,
-    ) -> Result<Response<Replies>, Status> {
+    ) -> Result<Response<Outgoing<pb::AppendReply>>, Status> {
         let sender = sender(&request)?;
         // Answers arrive in the order of the appends, so a queue matches them.
         let (arrivals_sender, mut arrivals) = mpsc::channel(UNANSWERED_MAX);
@@ -199,7 +193,7 @@ impl RaftService for Service {
                     ..to_append_reply(&result, staleness.behind())
                 })
             });
-        Ok(Response::new(Box::pin(replies) as Replies))
+        Ok(Response::new(Box::pin(replies)))
     }
 
     async fn append(&self, request: Request<pb::AppendRequest>) -> Result<Response<pb::AppendReply>, Status> {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::uri::PathAndQuery;
 use http_body_util::{BodyExt, Full};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
-use mesarch_http_server::BytesCodec;
+use mesarch_proto::grpc::BytesCodec;
 use mesarch_proto::{
     api::operator_client::OperatorClient,
     mesos::v1::{

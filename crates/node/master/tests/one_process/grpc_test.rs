@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use http::uri::PathAndQuery;
-use mesarch_http_server::BytesCodec;
+use mesarch_proto::grpc::BytesCodec;
 use mesarch_proto::{
     admin::{RoleWeight, SetWeightsRequest, StatusRequest, TransferLeaderRequest, admin_client::AdminClient},
     api::scheduler_client::SchedulerClient,

@@ -1,9 +1,10 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mesarch_proto::grpc::{Outgoing, routes};
 use mesarch_proto::link::{
     self,
-    agent_link_server::{AgentLink, AgentLinkServer},
+    agent_link_server::{self, AgentLink},
 };
 use tokio::time::timeout;
 
@@ -448,15 +449,11 @@ async fn a_missing_leader_is_reported_with_addresses_and_cause() {
 /// A master that only reports the leader.
 struct Teller(tokio::sync::watch::Receiver<link::LeaderChange>);
 
-#[tonic::async_trait]
 impl AgentLink for Teller {
-    type ConnectStream = futures::stream::Empty<Result<link::ToAgent, tonic::Status>>;
-    type WatchLeaderStream = futures::stream::BoxStream<'static, Result<link::LeaderChange, tonic::Status>>;
-
     async fn connect(
         &self,
         _: tonic::Request<tonic::Streaming<link::FromAgent>>,
-    ) -> Result<tonic::Response<Self::ConnectStream>, tonic::Status> {
+    ) -> Result<tonic::Response<Outgoing<link::ToAgent>>, tonic::Status> {
         Err(tonic::Status::unimplemented("it only tells who leads"))
     }
 
@@ -470,7 +467,7 @@ impl AgentLink for Teller {
     async fn watch_leader(
         &self,
         _: tonic::Request<link::WatchLeaderRequest>,
-    ) -> Result<tonic::Response<Self::WatchLeaderStream>, tonic::Status> {
+    ) -> Result<tonic::Response<Outgoing<link::LeaderChange>>, tonic::Status> {
         let changes = futures::stream::unfold(self.0.clone(), async |mut changes| {
             changes.changed().await.ok()?;
             let now = changes.borrow_and_update().clone();
@@ -486,8 +483,8 @@ async fn start_teller() -> (String, tokio::sync::watch::Sender<link::LeaderChang
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let incoming = tonic::transport::server::TcpIncoming::from(listener);
-    let service = AgentLinkServer::new(Teller(receiver));
-    tokio::spawn(tonic::transport::Server::builder().add_service(service).serve_with_incoming(incoming));
+    let routes = routes(&[agent_link_server::server(Teller(receiver))]);
+    tokio::spawn(tonic::transport::Server::builder().add_routes(routes).serve_with_incoming(incoming));
     (address, sender)
 }
 

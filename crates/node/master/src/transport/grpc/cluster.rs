@@ -28,7 +28,6 @@ pub(super) fn respond<T>(result: Result<T, ApiError>) -> Result<Response<T>, Sta
     result.map(Response::new).map_err(|error| status(&error))
 }
 
-#[tonic::async_trait]
 impl Cluster for Service {
     async fn summarize(&self, request: Request<SummaryRequest>) -> Result<Response<Summary>, Status> {
         let caller = &context(&request)?.caller;

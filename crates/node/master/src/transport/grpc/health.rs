@@ -15,15 +15,16 @@ use tonic_health::pb::{
     HealthCheckRequest, HealthCheckResponse, health_check_response::ServingStatus, health_server::Health,
 };
 
-use super::SERVICES;
 use crate::leader::leadership::Leadership;
 
 /// Services that only the leader fully supports.
 const LEADER_SERVICES: [&str; 2] = [scheduler_server::SERVICE_NAME, operator_server::SERVICE_NAME];
 
 /// The gRPC health service.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Service {
+    /// Full names of the master's other services.
+    pub(super) services: Arc<[&'static str]>,
     pub(super) leadership: watch::Receiver<Leadership>,
 }
 
@@ -36,7 +37,7 @@ impl Health for Service {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
         let service = &request.get_ref().service;
-        match status(service, &self.leadership.borrow()) {
+        match self.status(service) {
             ServingStatus::ServiceUnknown => Err(Status::not_found(format!("no such service: {service}"))),
             status => Ok(Response::new(response(status))),
         }
@@ -47,41 +48,41 @@ impl Health for Service {
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         let service: Arc<str> = request.into_inner().service.into();
-        let first = (self.leadership.clone(), None);
-        let changes =
-            stream::unfold(first, move |(leadership, last)| next(service.clone(), leadership, last));
+        let changes = stream::unfold((self.clone(), None), move |watch| next(service.clone(), watch));
         Ok(Response::new(changes.boxed()))
     }
 }
 
-type Watch = (watch::Receiver<Leadership>, Option<ServingStatus>);
+impl Service {
+    fn status(&self, service: &str) -> ServingStatus {
+        let is_leader = matches!(*self.leadership.borrow(), Leadership::Leading(_));
+        if LEADER_SERVICES.contains(&service) && !is_leader {
+            ServingStatus::NotServing
+        } else if service.is_empty() || self.services.contains(&service) {
+            ServingStatus::Serving
+        } else {
+            ServingStatus::ServiceUnknown
+        }
+    }
+}
+
+/// The source of a watch, and the last status that it has sent.
+type Watch = (Service, Option<ServingStatus>);
 
 /// Returns the next status that differs from the last one, or `None` when the master stops.
 async fn next(
     service: Arc<str>,
-    mut leadership: watch::Receiver<Leadership>,
-    last: Option<ServingStatus>,
+    (mut health, last): Watch,
 ) -> Option<(Result<HealthCheckResponse, Status>, Watch)> {
     loop {
-        let current = status(&service, &leadership.borrow_and_update());
+        let current = health.status(&service);
         if last != Some(current) {
-            return Some((Ok(response(current)), (leadership, Some(current))));
+            return Some((Ok(response(current)), (health, Some(current))));
         }
-        leadership.changed().await.ok()?;
+        health.leadership.changed().await.ok()?;
     }
 }
 
 fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status as i32 }
-}
-
-fn status(service: &str, leadership: &Leadership) -> ServingStatus {
-    let is_leader = matches!(leadership, Leadership::Leading(_));
-    if LEADER_SERVICES.contains(&service) && !is_leader {
-        ServingStatus::NotServing
-    } else if service.is_empty() || SERVICES.contains(&service) {
-        ServingStatus::Serving
-    } else {
-        ServingStatus::ServiceUnknown
-    }
 }

@@ -58,7 +58,6 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
 impl Security for Service {
     async fn create_token(&self, request: Request<CreateTokenRequest>) -> Reply<Token> {
         self.operate(request, async |operator, request| {
@@ -345,7 +344,6 @@ impl Security for Service {
     }
 }
 
-#[tonic::async_trait]
 impl Machines for Service {
     async fn join(&self, request: Request<JoinRequest>) -> Reply<JoinReply> {
         self.operate(request, async |operator, request| {
@@ -444,7 +442,6 @@ impl Machines for Service {
     }
 }
 
-#[tonic::async_trait]
 impl SignIn for Service {
     async fn list_providers(&self, _: Request<Empty>) -> Reply<pb::ListIssuersReply> {
         Ok(Response::new(pb::ListIssuersReply { issuers: operator::providers(&self.server) }))

@@ -16,14 +16,14 @@ use mesarch_proto::admin::{
     GetWhitelistRequest, Member, MembersReply, MembersRequest, PromoteMemberReply, PromoteMemberRequest,
     RemoveMemberReply, RemoveMemberRequest, SaveSnapshotRequest, SetPolicyReply, SetPolicyRequest,
     SetPrioritiesReply, SetPrioritiesRequest, SetQuotaReply, SetQuotaRequest, SetWeightsReply,
-    SetWeightsRequest, SetWhitelistReply, SetWhitelistRequest, StatusReply, StatusRequest,
+    SetWeightsRequest, SetWhitelistReply, SetWhitelistRequest, SnapshotPiece, StatusReply, StatusRequest,
     TransferLeaderReply, TransferLeaderRequest, admin_server::Admin,
 };
 use mesarch_state::{Published, State, Viewer};
 use mesarch_types::{AgentId, Conversion, FrameworkId, NodeId, Resources, Unavailability};
 use tonic::{Request, Response, Status};
 
-use super::{context, status};
+use super::{Outgoing, context, status};
 use crate::{
     context::ServerContext,
     leader::leadership::Leadership,
@@ -37,14 +37,11 @@ pub(super) struct Service {
     pub(super) server: Arc<ServerContext>,
 }
 
-#[tonic::async_trait]
 impl Admin for Service {
-    type SaveSnapshotStream = snapshot_download::ChunkStream;
-
     async fn save_snapshot(
         &self,
         request: Request<SaveSnapshotRequest>,
-    ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
+    ) -> Result<Response<Outgoing<SnapshotPiece>>, Status> {
         let file = operator::backup(&self.server, &context(&request)?, request.get_ref().stale)
             .await
             .map_err(|error| status(&error))?;

@@ -1,17 +1,16 @@
 //! Sends snapshots to clients, for backups.
 
-use futures::{StreamExt, stream, stream::BoxStream};
+use futures::{StreamExt, stream};
 use mesarch_consensus::SnapshotFile;
 use mesarch_proto::admin::{SnapshotHeader, SnapshotPiece, snapshot_piece::Piece};
+use mesarch_proto::grpc::Outgoing;
 use tonic::Status;
 
 /// Number of bytes of the file per message.
 const PIECE_BYTES: usize = 1 << 20;
 
-pub(super) type ChunkStream = BoxStream<'static, Result<SnapshotPiece, Status>>;
-
 /// Returns a snapshot file as a stream: first a header, then the data.
-pub(super) fn stream_file(source: &mesarch_consensus::Status, file: SnapshotFile) -> ChunkStream {
+pub(super) fn stream_file(source: &mesarch_consensus::Status, file: SnapshotFile) -> Outgoing<SnapshotPiece> {
     let last = file.meta().last_log_id;
     let header = SnapshotHeader {
         index: last.map_or(0, |last| last.index),

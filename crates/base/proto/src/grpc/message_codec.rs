@@ -1,4 +1,4 @@
-//! Codec for our gRPC services with small buffers.
+//! Codec for the messages of streams, with small buffers.
 //!
 //! Tens of thousands of links and watches stay open for as long as their agents run, and most are idle. With
 //! this codec, each uses a few hundred bytes for buffers instead of 16 KB with tonic's default codec.
@@ -24,7 +24,7 @@ fn settings() -> BufferSettings {
 
 /// Codec that encodes `T` and decodes `U`.
 #[derive(Clone, Copy, Debug)]
-pub struct PreallocatingCodec<T, U>(PhantomData<(T, U)>);
+pub(super) struct PreallocatingCodec<T, U>(PhantomData<(T, U)>);
 
 impl<T, U> Default for PreallocatingCodec<T, U> {
     fn default() -> Self {
@@ -53,7 +53,7 @@ where
 
 /// Encodes messages. Reserves the exact space for a message before encoding.
 #[derive(Clone, Copy, Debug)]
-pub struct LeanEncoder<T>(PhantomData<T>);
+pub(super) struct LeanEncoder<T>(PhantomData<T>);
 
 impl<T: Message> Encoder for LeanEncoder<T> {
     type Item = T;

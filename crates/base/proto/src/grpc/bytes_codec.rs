@@ -1,5 +1,4 @@
-//! gRPC codec for messages that are already encoded. Handlers check required fields before they decode a
-//! request, as for HTTP, and events are sent in the form in which they were queued.
+//! gRPC codec for messages that are already encoded.
 
 use bytes::{Buf, BufMut, Bytes};
 use tonic::{
