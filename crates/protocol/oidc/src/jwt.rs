@@ -1,15 +1,15 @@
-//! Checks a JWT. `jsonwebtoken` checks the signature. The claims are checked here, because the time is an
-//! argument, and because version 9 of the library takes an `exp` or `nbf` of the wrong type for a missing one
-//! (CVE-2026-25537).
+//! Checks a JWT. `jsonwebtoken` reads its header and the keys. The claims are checked here, because the time
+//! is an argument.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::{
-    Algorithm, DecodingKey, Header, Validation,
+    Algorithm, DecodingKey, Header,
     jwk::{Jwk, PublicKeyUse},
 };
 use mesarch_types::{WallMillis, issuer::Issuer};
-use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
+
+use crate::signature;
 
 /// Maximum size of a JWT, in bytes.
 pub(crate) const JWT_BYTES_MAX: usize = 32 << 10;
@@ -139,15 +139,13 @@ impl<'a> Jwt<'a> {
     }
 
     fn check_signature(&self, keys: &Keys) -> Result<(), Refusal> {
-        let mut validation = Validation::new(self.header.alg);
-        validation.required_spec_claims.clear();
-        validation.validate_exp = false;
-        validation.validate_aud = false;
+        let (message, signature) = self.text.rsplit_once('.').ok_or(Refusal::Signature)?;
+        let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).map_err(|_| Refusal::Signature)?;
 
         let mut candidates =
             keys.0.iter().filter(|(id, _)| self.header.kid.is_none() || *id == self.header.kid);
         let is_signed = candidates
-            .any(|(_, key)| jsonwebtoken::decode::<IgnoredAny>(self.text, key, &validation).is_ok());
+            .any(|(_, key)| signature::is_valid(self.header.alg, key, message.as_bytes(), &signature));
         if is_signed { Ok(()) } else { Err(Refusal::Signature) }
     }
 

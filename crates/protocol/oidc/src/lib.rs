@@ -21,6 +21,7 @@ mod http_client;
 mod jwt;
 mod provider;
 pub mod rules;
+mod signature;
 
 pub use code_flow::{CallbackError, CodeFlow};
 pub use http_client::{ProviderError, check_url};

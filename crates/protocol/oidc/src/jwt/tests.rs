@@ -1,8 +1,8 @@
 //! Each refused JWT differs from the valid one in one respect.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use mesarch_types::{Millis, WallMillis, issuer::Issuer};
+use ring::hmac;
 use ring::signature::{Ed25519KeyPair, KeyPair};
 use serde_json::{Value, json};
 
@@ -87,6 +87,28 @@ fn another_key_is_refused() {
     assert_eq!(check(&signed(2, &valid_claims())), Err(Refusal::Signature));
 }
 
+/// PyJWT has signed the samples.
+#[test]
+fn each_algorithm_accepts_only_the_signature_of_its_message() {
+    let samples: Value = serde_json::from_str(include_str!("samples.json")).unwrap();
+    let keys = samples["keys"].as_array().unwrap();
+    let other_claims = BASE64_URL_SAFE_NO_PAD.encode(claims_with("sub", json!("bob")).to_string());
+
+    for (algorithm, token) in samples["tokens"].as_object().unwrap() {
+        let token = token.as_str().unwrap();
+        assert_eq!(check_with_keys(token, keys.clone()), Ok(()), "{algorithm}");
+
+        let forged = token.replace(token.split('.').nth(1).unwrap(), &other_claims);
+        assert_eq!(check_with_keys(&forged, keys.clone()), Err(Refusal::Signature), "{algorithm}");
+    }
+}
+
+#[test]
+fn a_public_key_that_is_published_as_a_shared_secret_is_not_used() {
+    let key = json!({"kty": "oct", "kid": "one", "k": public_key(1)["x"]});
+    assert_eq!(check_with_keys(&signed(1, &valid_claims()), vec![key]), Err(Refusal::Signature));
+}
+
 #[test]
 fn a_key_with_another_id_or_for_encryption_is_not_used() {
     for (member, value) in [("kid", "two"), ("use", "enc")] {
@@ -103,13 +125,11 @@ fn the_algorithm_none_is_refused() {
 
 #[test]
 fn a_published_shared_secret_is_refused() {
-    let text = jsonwebtoken::encode(
-        &Header::new(Algorithm::HS256),
-        &valid_claims(),
-        &EncodingKey::from_secret(b"key"),
-    );
+    let message = message("HS256", &valid_claims());
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b"key"), message.as_bytes());
+    let text = format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(tag));
     let key = json!({"kty": "oct", "k": BASE64_URL_SAFE_NO_PAD.encode("key")});
-    assert_eq!(check_with_keys(&text.unwrap(), vec![key]), Err(Refusal::Algorithm));
+    assert_eq!(check_with_keys(&text, vec![key]), Err(Refusal::Algorithm));
 }
 
 #[test]

@@ -33,6 +33,7 @@ pub(super) const TARGETS: &[Target] = &[
         functions: &[
             ("code_flow.rs", "resume check_nonce"),
             ("jwt.rs", "check_issuer verify check_signature get has_value"),
+            ("signature.rs", "is_valid rsa curve"),
             ("rules.rs", "matching user_name"),
         ],
         accepted: &[],
