@@ -31,15 +31,16 @@ use mesarch_mesos_api::team;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, RLimitInfo, command_info::Uri};
 use mesarch_types::team::team_user_id;
 use nix::{
-    mount::{MsFlags, mount},
-    sched::{CloneFlags, setns, unshare},
-    sys::{
-        prctl::set_no_new_privs,
-        signal::{SigSet, Signal},
-    },
+    sched::{CloneFlags, unshare},
+    sys::signal::{SigSet, Signal},
     unistd::{Gid, Uid, User, getegid, getgrouplist, setgroups, setresgid, setuid},
 };
 use prost::Message;
+use rustix::{
+    fd::AsFd,
+    mount::{MountFlags, MountPropagationFlags, mount, mount_change},
+    thread::{LinkNameSpaceType, move_into_link_name_space, set_no_new_privs},
+};
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -356,7 +357,7 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
         }
         // A volume could cover the files that decide who may become root.
         if (has_volumes || is_of_team) && !Uid::effective().is_root() {
-            set_no_new_privs()?;
+            set_no_new_privs(true)?;
         }
     }
     if !program.uris.is_empty() {
@@ -421,8 +422,7 @@ fn forget_parent() -> io::Result<()> {
 /// Makes later mounts visible only for this process and its children.
 fn own_mounts() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
-    let nothing = None::<&str>;
-    Ok(mount(nothing, "/", nothing, MsFlags::MS_REC | MsFlags::MS_SLAVE, nothing)?)
+    Ok(mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::DOWNSTREAM)?)
 }
 
 /// Lets this process see the files that a process of `user` sees.
@@ -452,7 +452,7 @@ fn join_mounts(process: &str, user: Option<&UserIds>) -> io::Result<()> {
     if process.read_state()? != ProcessState::Runs {
         return Err(gone());
     }
-    Ok(setns(namespace, CloneFlags::CLONE_NEWNS)?)
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Mount))?)
 }
 
 /// Mounts the file system of a container. Devices in an image must not work: other processes of the same user
@@ -460,7 +460,7 @@ fn join_mounts(process: &str, user: Option<&UserIds>) -> io::Result<()> {
 fn mount_layers(count: usize) -> io::Result<()> {
     let layers: Vec<String> = (0..count).map(|number| number.to_string()).collect();
     let options = format!("lowerdir={},upperdir=upper,workdir=work", layers.join(":"));
-    Ok(mount(Some("overlay"), "root", Some("overlay"), MsFlags::MS_NODEV, Some(options.as_str()))?)
+    Ok(mount("overlay", "root", "overlay", MountFlags::NODEV, CString::new(options)?.as_c_str())?)
 }
 
 /// Opens the input of the program, with the privileges of this process.

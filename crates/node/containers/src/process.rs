@@ -567,8 +567,8 @@ mod tests {
 
     #[test]
     fn the_name_of_a_process_can_end_within_a_character() {
-        nix::sys::prctl::set_name(c"\xd0").unwrap();
-        let thread = nix::unistd::gettid().as_raw();
+        rustix::thread::set_name(c"\xd0").unwrap();
+        let thread = rustix::thread::gettid().as_raw_pid();
         assert!(Stat::read(thread).is_ok() && handles(thread, Signal::TERM).is_ok());
     }
 

@@ -21,18 +21,14 @@ use mesarch_proto::mesos::v1::{
     r_limit_info::{RLimit, r_limit::Type as LimitType},
     volume::{self, source, source::sandbox_path},
 };
-use nix::{
-    mount::{MsFlags, mount},
-    sys::statvfs::{FsFlags, fstatvfs},
-    unistd::{User, setfsgid, setfsuid},
-};
+use nix::unistd::{User, setfsgid, setfsuid};
 use rustix::{
     fs::{
-        FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, Uid, fchown, fstat, fstatfs,
-        mkdirat, open, openat, openat2, readlinkat, symlinkat,
+        FileType, Gid, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, StatVfsMountFlags, Uid, fchown,
+        fstat, fstatfs, fstatvfs, mkdirat, open, openat, openat2, readlinkat, symlinkat,
     },
     io::Errno,
-    mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree},
+    mount::{MountFlags, MoveMountFlags, OpenTreeFlags, mount_remount, move_mount, open_tree},
     process::{Resource, Rlimit, geteuid, setrlimit},
 };
 use serde::{Deserialize, Serialize};
@@ -40,10 +36,10 @@ use serde::{Deserialize, Serialize};
 use crate::users;
 
 /// Flags of a file system that a read-only mount of one of its directories keeps.
-const PRESERVED_FLAGS: [(FsFlags, MsFlags); 3] = [
-    (FsFlags::ST_NOSUID, MsFlags::MS_NOSUID),
-    (FsFlags::ST_NODEV, MsFlags::MS_NODEV),
-    (FsFlags::ST_NOEXEC, MsFlags::MS_NOEXEC),
+const PRESERVED_FLAGS: [(StatVfsMountFlags, MountFlags); 3] = [
+    (StatVfsMountFlags::NOSUID, MountFlags::NOSUID),
+    (StatVfsMountFlags::NODEV, MountFlags::NODEV),
+    (StatVfsMountFlags::NOEXEC, MountFlags::NOEXEC),
 ];
 
 /// Resources that a container can limit.
@@ -384,12 +380,10 @@ fn attach(source: &OwnedFd, target: &OwnedFd, read_only: bool) -> io::Result<()>
     let by_file = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     move_mount(&volume, "", target, "", by_file)?;
     if read_only {
-        let flags = fstatvfs(&volume)?.flags();
+        let flags = fstatvfs(&volume)?.f_flag;
         let kept = PRESERVED_FLAGS.iter().filter(|(flag, _)| flags.contains(*flag)).map(|(_, kept)| *kept);
-        let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept.collect::<MsFlags>();
-        let nothing = None::<&str>;
-        let path = format!("/proc/self/fd/{}", volume.as_raw_fd());
-        mount(nothing, path.as_str(), nothing, flags, nothing)?;
+        let flags = MountFlags::BIND | MountFlags::RDONLY | kept.collect::<MountFlags>();
+        mount_remount(format!("/proc/self/fd/{}", volume.as_raw_fd()), flags, "")?;
     }
     Ok(())
 }

@@ -22,7 +22,10 @@ use mesarch_proto::mesos::v1::{
     CheckInfo, CheckStatusInfo, CommandInfo, HealthCheck, TaskInfo, check_info, check_status_info,
     health_check, network_info::Protocol,
 };
-use nix::sched::{CloneFlags, setns};
+use rustix::{
+    fd::AsFd,
+    thread::{LinkNameSpaceType, move_into_link_name_space},
+};
 use tokio::{
     sync::{mpsc, oneshot},
     task::JoinSet,
@@ -380,7 +383,7 @@ fn enter_network(pid: Option<i32>) -> io::Result<()> {
     if theirs.metadata()?.ino() == metadata("/proc/self/ns/net")?.ino() {
         return Ok(());
     }
-    setns(theirs, CloneFlags::CLONE_NEWNET).map_err(io::Error::from)
+    move_into_link_name_space(theirs.as_fd(), Some(LinkNameSpaceType::Network)).map_err(io::Error::from)
 }
 
 /// Returns the status code of an HTTP response. Follows redirects only to the same host and port: the task

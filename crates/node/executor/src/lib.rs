@@ -153,7 +153,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
         launcher::MONITOR => return Some(launcher::monitor()),
         mesarch_forwarder::SUBCOMMAND => {
             // The name only helps operators to find the process.
-            let _ = nix::sys::prctl::set_name(c"mesarch-forward");
+            let _ = rustix::thread::set_name(c"mesarch-forward");
             return Some(mesarch_forwarder::main());
         }
         name => ExecutorKind::of_subcommand(name)?,
@@ -173,7 +173,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
 fn set_up_and_run(kind: ExecutorKind) -> Result<ExitCode, Box<dyn std::error::Error>> {
     let (environment, config) = prepare(kind)?;
     // A process that was started as `/proc/self/exe` has the name `exe`.
-    nix::sys::prctl::set_name(c"mesarch-exec")?;
+    rustix::thread::set_name(c"mesarch-exec")?;
     mesarch_telemetry::logs::init(None)?;
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -12,7 +12,10 @@ use std::{
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use nix::sched::{CloneFlags, setns};
+use rustix::{
+    fd::AsFd,
+    thread::{LinkNameSpaceType, move_into_link_name_space},
+};
 use simple_dns::RCODE;
 use tokio::{
     net::{TcpSocket, UdpSocket},
@@ -106,7 +109,8 @@ impl Upstream {
         // The thread stays in the namespace, so it must not be one of a pool.
         let (sender, socket) = oneshot::channel();
         std::thread::Builder::new().spawn(move || {
-            let entered = setns(namespace, CloneFlags::CLONE_NEWNET).map_err(io::Error::from);
+            let entered = move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                .map_err(io::Error::from);
             // Fails only if the query has ended.
             let _ = sender.send(entered.and_then(|()| create()));
         })?;

@@ -12,7 +12,7 @@ use std::{
 
 use mesarch_proto::forwarder::Faults;
 use mesarch_routes::Table;
-use nix::sys::socket::{setsockopt, sockopt::IpFreebind};
+use rustix::net::sockopt::set_ip_freebind;
 use tokio::{
     net::{TcpListener, TcpSocket, UdpSocket},
     time::{Instant, sleep, timeout},
@@ -54,7 +54,7 @@ fn bind(address: SocketAddr) -> io::Result<TcpSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     socket.set_reuseaddr(true)?;
     // Most agents do not have the address in a file, and one may get it later.
-    setsockopt(&socket, IpFreebind, &true)?;
+    set_ip_freebind(&socket, true)?;
     socket.bind(address).map(|()| socket)
 }
 

@@ -10,7 +10,7 @@ use std::{
     os::unix::fs::OpenOptionsExt,
 };
 
-use nix::libc::O_NONBLOCK;
+use rustix::fs::OFlags;
 
 /// Each read returns one record, beginning with the oldest one that the kernel still has.
 const KERNEL_LOG: &str = "/dev/kmsg";
@@ -25,7 +25,8 @@ const RECORDS_MAX: usize = 1_000_000;
 ///
 /// Fails if this process may not read the log, for example inside a container.
 pub(super) fn has_oom_kill(container_id: &str) -> io::Result<bool> {
-    let mut log = OpenOptions::new().read(true).custom_flags(O_NONBLOCK).open(KERNEL_LOG)?;
+    let mut log =
+        OpenOptions::new().read(true).custom_flags(OFlags::NONBLOCK.bits().cast_signed()).open(KERNEL_LOG)?;
     let mut buffer = [0; RECORD_BYTES_MAX];
 
     for _ in 0..RECORDS_MAX {
