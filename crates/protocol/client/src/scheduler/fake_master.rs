@@ -139,22 +139,23 @@ impl FakeRequest {
 
     /// Accepts a SUBSCRIBE with this stream id, in the first term.
     pub(crate) async fn subscribed(&self, stream_id: &str, framework: &str) {
-        self.subscribed_in_term(1, stream_id, framework).await;
+        self.subscribed_in_term(Some(1), stream_id, framework).await;
     }
 
-    /// Accepts a SUBSCRIBE with this stream id.
-    pub(crate) async fn subscribed_in_term(&self, term: u64, stream_id: &str, framework: &str) {
+    /// Accepts a SUBSCRIBE with this stream id. Masters of 0.1 name no term.
+    pub(crate) async fn subscribed_in_term(&self, term: Option<u64>, stream_id: &str, framework: &str) {
         self.accept(None, term, stream_id, framework).await;
     }
 
     /// Accepts a SUBSCRIBE with this stream id, in the first term, as the master with the given id.
     pub(crate) async fn subscribed_by(&self, master: &str, stream_id: &str, framework: &str) {
-        self.accept(Some(master), 1, stream_id, framework).await;
+        self.accept(Some(master), Some(1), stream_id, framework).await;
     }
 
-    async fn accept(&self, master: Option<&str>, term: u64, stream_id: &str, framework: &str) {
+    async fn accept(&self, master: Option<&str>, term: Option<u64>, stream_id: &str, framework: &str) {
         assert_eq!(self.call().r#type(), call::Type::Subscribe);
-        self.stream(&format!("mesos-stream-id: {stream_id}\r\nmesarch-term: {term}\r\n")).await;
+        let term = term.map(|term| format!("mesarch-term: {term}\r\n")).unwrap_or_default();
+        self.stream(&format!("mesos-stream-id: {stream_id}\r\n{term}")).await;
 
         let subscribed = event::Subscribed {
             framework_id: v1::FrameworkId { value: framework.to_owned() },

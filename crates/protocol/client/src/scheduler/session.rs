@@ -125,10 +125,10 @@ pub(super) struct Session {
     subscribe_timeout: Duration,
     asked_masters: AskedMasters,
     watch: LeaderWatch,
-    /// The newest term whose leader has accepted or ended a stream. The leader of a later term ends the
-    /// stream. The term never decreases, so a report ends at most one stream.
-    term: u64,
-    /// True if the current stream has a known cluster and term, with which reports can be compared.
+    /// The term of the current stream. A report of a leader in a later term ends the stream. Masters of 0.1 do
+    /// not name their term, so the first report stands for it.
+    term: Option<u64>,
+    /// True if the current stream has delivered SUBSCRIBED. Reports may be from another cluster until then.
     follows_reports: bool,
     /// The cluster that accepted the first subscription.
     cluster: OwnCluster,
@@ -158,7 +158,7 @@ impl Session {
             subscribe_timeout: ANSWER_TIMEOUT_FIRST,
             asked_masters: AskedMasters::default(),
             watch,
-            term: 0,
+            term: None,
             follows_reports: false,
             cluster,
             rejecting_masters: BTreeSet::new(),
@@ -368,7 +368,6 @@ impl Session {
     async fn read_stream(&mut self, mut stream: Stream) -> StreamError {
         let mut decoder = recordio::Decoder::new(recordio::EVENT_BYTES_MAX);
         let mut silence_max = self.silence_max(HEARTBEAT_DEFAULT);
-        // The cluster of this leader is unknown until SUBSCRIBED.
         self.follows_reports = false;
 
         loop {
@@ -492,11 +491,11 @@ impl Session {
         self.watch.reports.mark_unchanged();
         let report = self.watch.newest();
         // A term begins without a leader, and the old one may serve until the election is over.
-        if report.term <= self.term || report.leader.is_empty() {
+        if report.leader.is_empty() || report.term <= *self.term.get_or_insert(report.term) {
             return None;
         }
 
-        self.term = report.term;
+        self.term = Some(report.term);
         Some(report.leader)
     }
 
@@ -509,10 +508,9 @@ impl Session {
         self.subscription_state.set_id(subscribed.framework_id.clone());
         self.rejecting_masters.clear();
 
-        if let Some(term) = term(&stream.response) {
-            self.term = self.term.max(term);
-            self.follows_reports = true;
-        }
+        // The term does not decrease, so that a report ends only one stream, even if a restore resets the terms.
+        self.term = term(&stream.response).map(|term| term.max(self.term.unwrap_or_default()));
+        self.follows_reports = true;
 
         if let Some(cluster) = subscribed.master_info.as_ref().and_then(|master| cluster_of(&master.id)) {
             let is_first_cluster = self.cluster.set(cluster.to_owned()).is_ok();

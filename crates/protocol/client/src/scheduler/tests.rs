@@ -523,15 +523,25 @@ async fn a_silent_leader_is_left_when_another_master_names_a_new_one() {
 
 #[tokio::test]
 async fn only_the_leader_of_a_later_term_ends_a_stream() {
+    // A slow follower reports an earlier leader, this leader under another name, and then an election.
+    only_term_3_ends_the_stream(Some(2), &[(1, "earlier:5050"), (2, "alias:5050"), (3, "")]).await;
+}
+
+#[tokio::test]
+async fn the_first_report_stands_for_a_term_that_the_leader_does_not_name() {
+    only_term_3_ends_the_stream(None, &[(1, ""), (2, "alias:5050"), (3, "")]).await;
+}
+
+/// Subscribes in `term`, and then sends reports with these terms and leaders, and one of a leader in term 3.
+async fn only_term_3_ends_the_stream(term: Option<u64>, reports: &[(u64, &str)]) {
     let mut leader = FakeMaster::start().await;
     let (teller, leads) = start_teller().await;
     let mut scheduler = Scheduler::start(Options::new(vec![teller, leader.address.clone()], framework("f")));
     let stream = leader.request().await;
-    stream.subscribed_in_term(2, "s1", "F1").await;
+    stream.subscribed_in_term(term, "s1", "F1").await;
     assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { .. }));
 
-    // A slow follower reports an earlier leader, this leader under another name, and then an election.
-    for (term, name) in [(1, "earlier:5050"), (2, "alias:5050"), (3, "")] {
+    for &(term, name) in reports {
         leads.send_replace(link::LeaderChange { term, leader: name.to_owned(), ..Default::default() });
         let event = timeout(Duration::from_millis(300), scheduler.next()).await;
         assert!(event.is_err(), "after the report of term {term}: {event:?}");
