@@ -199,16 +199,19 @@ impl Links {
         };
         metrics::agent_refused();
 
+        if self.is_first_refusal(&agent, reason) {
+            tracing::warn!(%agent, %reason, "refused an agent, which will try again");
+        }
+        self.end(link, Status::invalid_argument(reason));
+    }
+
+    /// Records a refusal, and returns true if the agent has not been refused for this reason before.
+    fn is_first_refusal(&self, agent: &str, reason: &str) -> bool {
         let mut refusals = self.refusals.lock();
         if refusals.len() >= REFUSALS_MAX {
             refusals.clear();
         }
-        if refusals.insert((agent.clone(), reason.to_owned())) {
-            tracing::warn!(%agent, %reason, "refused an agent, which will try again");
-        }
-        drop(refusals);
-
-        self.end(link, Status::invalid_argument(reason));
+        refusals.insert((agent.to_owned(), reason.to_owned()))
     }
 
     /// Closes a link for a reason that the leader's state machine gives. The gRPC status code tells the agent
@@ -258,8 +261,6 @@ fn end(link: Option<OpenLink>, status: Status) {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use mesarch_proto::link::{Resources, RunTaskGroup, SchedulerMessage, TaskKey};
 
     use super::*;
@@ -406,24 +407,12 @@ mod tests {
     }
 
     #[test]
-    fn the_first_refusal_of_an_agent_for_each_reason_is_logged_as_a_warning() {
-        let log = tempfile::NamedTempFile::new().expect("a file");
-        let writer = Arc::new(log.reopen().expect("the same file"));
-        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(writer).finish();
+    fn an_agent_has_one_first_refusal_for_each_reason() {
         let links = Links::default();
-        tracing::subscriber::with_default(subscriber, || {
-            for (agent, reason) in [("a", "x"), ("a", "x"), ("a", "y"), ("b", "x")] {
-                let link = links.name(1);
-                let _queue = links.open(link, QueueBudgets::default());
-                links.identify(link, agent);
-                links.refuse(link, reason);
-            }
-        });
-        let log = std::fs::read_to_string(log.path()).expect("readable");
-        let warnings = log.lines().filter(|line| line.contains("WARN"));
-        let refused = warnings.filter_map(|line| line.split_once("refused an agent, which will try again "));
-        let refused: Vec<&str> = refused.map(|(_, fields)| fields).collect();
-        assert_eq!(refused, ["agent=a reason=x", "agent=a reason=y", "agent=b reason=x"]);
+        assert!(links.is_first_refusal("a", "x"));
+        assert!(!links.is_first_refusal("a", "x"));
+        assert!(links.is_first_refusal("a", "y"));
+        assert!(links.is_first_refusal("b", "x"));
     }
 
     #[tokio::test]

@@ -2,7 +2,13 @@
 
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 
-use std::{convert::Infallible, io::Write, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    io::Write,
+    net::SocketAddr,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
 use axum::body::Body;
 use bytes::Bytes;
@@ -138,6 +144,8 @@ impl Server {
     }
 
     async fn start_with(limits: Limits, admission: Admission) -> Self {
+        LazyLock::force(&LOG);
+
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let go = Arc::new(Notify::new());
@@ -410,7 +418,15 @@ async fn shutdown_aborts_requests_that_do_not_finish_in_time() {
     all(stream).await;
 }
 
-/// Captures the log output of a test.
+/// The log of all tests. `tracing` decides once for the whole process whether a line is wanted, so the
+/// subscriber must be global, and must exist before any server runs.
+static LOG: LazyLock<Log> = LazyLock::new(|| {
+    let log = Log::default();
+    let writer = log.clone();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).init();
+    log
+});
+
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
@@ -427,13 +443,6 @@ impl Write for Log {
 
 #[tokio::test]
 async fn the_response_and_the_log_contain_the_request_id() {
-    let log = Log::default();
-    let writer = log.clone();
-    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(move || writer.clone()).finish();
-    // With a subscriber for only this thread, another test could record that nobody wants the line.
-    tracing::subscriber::set_global_default(subscriber).unwrap();
-    tracing::callsite::rebuild_interest_cache();
-
     let server = Server::start(LIMITS).await;
     let received =
         server.answers(head("GET /a", "X-Request-Id: abc-1\r\nConnection: close\r\n").as_bytes()).await;
@@ -448,7 +457,7 @@ async fn the_response_and_the_log_contain_the_request_id() {
         received.contains("X-Request-Id: abc-2\r\n"),
         "error responses also have a request id: {received}"
     );
-    let text = String::from_utf8(log.0.lock().clone()).unwrap();
+    let text = String::from_utf8(LOG.0.lock().clone()).unwrap();
     let line = text.lines().find(|line| line.contains("id=abc-1")).expect("a line of that request");
     assert!(line.contains("asked"), "{line}");
 }
