@@ -4,7 +4,7 @@
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
 use jsonwebtoken::{
     Algorithm, DecodingKey, Header,
-    jwk::{Jwk, PublicKeyUse},
+    jwk::{Jwk, KeyAlgorithm, PublicKeyUse},
 };
 use mesarch_types::{WallMillis, issuer::Issuer};
 use serde_json::{Map, Value};
@@ -50,7 +50,8 @@ impl Keys {
     pub(crate) fn new(members: Vec<Value>) -> Self {
         let keys = members.into_iter().filter_map(|member| {
             let key: Jwk = serde_json::from_value(member).ok()?;
-            if !matches!(key.common.public_key_use, None | Some(PublicKeyUse::Signature)) {
+            let is_for_signatures = matches!(key.common.public_key_use, None | Some(PublicKeyUse::Signature));
+            if !is_for_signatures || key.common.key_algorithm == Some(KeyAlgorithm::UNKNOWN_ALGORITHM) {
                 return None;
             }
             let decoding_key = DecodingKey::from_jwk(&key).ok()?;

@@ -110,8 +110,8 @@ fn a_public_key_that_is_published_as_a_shared_secret_is_not_used() {
 }
 
 #[test]
-fn a_key_with_another_id_or_for_encryption_is_not_used() {
-    for (member, value) in [("kid", "two"), ("use", "enc")] {
+fn a_key_with_another_id_or_purpose_is_not_used() {
+    for (member, value) in [("kid", "two"), ("use", "enc"), ("alg", "ES512")] {
         let mut key = public_key(1);
         key[member] = json!(value);
         assert_eq!(check_with_keys(&signed(1, &valid_claims()), vec![key]), Err(Refusal::Signature));
