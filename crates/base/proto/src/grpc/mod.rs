@@ -21,7 +21,7 @@ use tonic::Status;
 
 pub use bytes_codec::BytesCodec;
 pub use client::Transport;
-pub use server::{Answer, Call, Server, StreamingFuture, UnaryFuture, routes};
+pub use server::{Call, ResponseFuture, Server, StreamingFuture, UnaryFuture, routes};
 
 /// A stream of response messages.
 pub type Outgoing<T> = BoxStream<'static, Result<T, Status>>;

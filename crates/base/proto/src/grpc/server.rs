@@ -16,14 +16,14 @@ use tower::{BoxError, Service};
 use super::{BytesCodec, Outgoing, decode, encode, message_codec::PreallocatingCodec};
 
 /// The future of a call's HTTP response.
-pub type Answer = BoxFuture<'static, http::Response<Body>>;
+pub type ResponseFuture = BoxFuture<'static, http::Response<Body>>;
 /// The future of an encoded response message.
 pub type UnaryFuture = BoxFuture<'static, Result<Response<Bytes>, Status>>;
 /// The future of a stream of encoded response messages.
 pub type StreamingFuture = BoxFuture<'static, Result<Response<Outgoing<Bytes>>, Status>>;
 
 /// Answers a call of the method with the given name.
-type Dispatch = dyn Fn(&str, Call) -> Answer + Send + Sync;
+type Dispatch = dyn Fn(&str, Call) -> ResponseFuture + Send + Sync;
 
 /// The server of one gRPC service. Cheap to clone.
 #[derive(Clone)]
@@ -43,7 +43,10 @@ struct Limits {
 impl Server {
     /// Creates the server of the service with this full name. `dispatch` gets each call with the name of its
     /// method.
-    pub fn new(name: &'static str, dispatch: impl Fn(&str, Call) -> Answer + Send + Sync + 'static) -> Self {
+    pub fn new(
+        name: &'static str,
+        dispatch: impl Fn(&str, Call) -> ResponseFuture + Send + Sync + 'static,
+    ) -> Self {
         Self { name, dispatch: Arc::new(dispatch), limits: Limits::default() }
     }
 
@@ -67,7 +70,7 @@ impl Server {
     }
 
     /// Answers a request.
-    pub fn answer(&self, request: http::Request<Body>) -> Answer {
+    pub fn answer(&self, request: http::Request<Body>) -> ResponseFuture {
         let uri = request.uri().clone();
         let call = Call { request, limits: self.limits };
 
@@ -120,27 +123,30 @@ pub struct Call {
 
 impl Call {
     /// Answers that the method does not exist.
-    pub fn unimplemented(self) -> Answer {
+    pub fn unimplemented(self) -> ResponseFuture {
         Box::pin(async { Status::unimplemented("no such method").into_http() })
     }
 
     /// Passes the encoded request to `handler`, which returns an encoded response.
-    pub fn unary_bytes(self, handler: Box<dyn FnOnce(Request<Bytes>) -> UnaryFuture + Send>) -> Answer {
+    pub fn unary_bytes(
+        self,
+        handler: Box<dyn FnOnce(Request<Bytes>) -> UnaryFuture + Send>,
+    ) -> ResponseFuture {
         let mut grpc = self.grpc(BytesCodec);
-        Box::pin(async move { grpc.unary(Once(Some(handler)), self.request).await })
+        Box::pin(async move { grpc.unary(Handler(Some(handler)), self.request).await })
     }
 
     /// Passes the encoded request to `handler`, which returns a stream of encoded responses.
     pub fn server_streaming_bytes(
         self,
         handler: Box<dyn FnOnce(Request<Bytes>) -> StreamingFuture + Send>,
-    ) -> Answer {
+    ) -> ResponseFuture {
         let mut grpc = self.grpc(BytesCodec);
-        Box::pin(async move { grpc.server_streaming(Once(Some(handler)), self.request).await })
+        Box::pin(async move { grpc.server_streaming(Handler(Some(handler)), self.request).await })
     }
 
     /// Passes the unread body of the request to `handler`, which returns a stream of encoded responses.
-    pub fn streaming_bytes(self, handler: impl FnOnce(Request<Body>) -> StreamingFuture) -> Answer {
+    pub fn streaming_bytes(self, handler: impl FnOnce(Request<Body>) -> StreamingFuture) -> ResponseFuture {
         let mut grpc = self.grpc(BytesCodec);
         let (mut parts, body) = self.request.into_parts();
         let mut messages = Request::new(body);
@@ -149,10 +155,13 @@ impl Call {
 
         // tonic only checks the headers, and writes the response.
         let request = http::Request::from_parts(parts, Body::empty());
-        Box::pin(async move { grpc.streaming(Once(Some(|_| responses)), request).await })
+        Box::pin(async move { grpc.streaming(Handler(Some(|_| responses)), request).await })
     }
 
-    pub(crate) fn unary<In, Out, F>(self, handler: impl FnOnce(Request<In>) -> F + Send + 'static) -> Answer
+    pub(crate) fn unary<In, Out, F>(
+        self,
+        handler: impl FnOnce(Request<In>) -> F + Send + 'static,
+    ) -> ResponseFuture
     where
         In: Message + Default,
         Out: Message,
@@ -170,40 +179,40 @@ impl Call {
     pub(crate) fn server_streaming<In, Out, F>(
         self,
         handler: impl FnOnce(Request<In>) -> F + Send + 'static,
-    ) -> Answer
+    ) -> ResponseFuture
     where
         In: Message + Default + 'static,
         Out: Message + 'static,
         F: Future<Output = Result<Response<Outgoing<Out>>, Status>> + Send + 'static,
     {
         let mut grpc = self.grpc(PreallocatingCodec::default());
-        Box::pin(async move { grpc.server_streaming(Once(Some(handler)), self.request).await })
+        Box::pin(async move { grpc.server_streaming(Handler(Some(handler)), self.request).await })
     }
 
     pub(crate) fn client_streaming<In, Out, F>(
         self,
         handler: impl FnOnce(Request<Streaming<In>>) -> F + Send + 'static,
-    ) -> Answer
+    ) -> ResponseFuture
     where
         In: Message + Default + 'static,
         Out: Message + 'static,
         F: Future<Output = Result<Response<Out>, Status>> + Send + 'static,
     {
         let mut grpc = self.grpc(PreallocatingCodec::default());
-        Box::pin(async move { grpc.client_streaming(Once(Some(handler)), self.request).await })
+        Box::pin(async move { grpc.client_streaming(Handler(Some(handler)), self.request).await })
     }
 
     pub(crate) fn streaming<In, Out, F>(
         self,
         handler: impl FnOnce(Request<Streaming<In>>) -> F + Send + 'static,
-    ) -> Answer
+    ) -> ResponseFuture
     where
         In: Message + Default + 'static,
         Out: Message + 'static,
         F: Future<Output = Result<Response<Outgoing<Out>>, Status>> + Send + 'static,
     {
         let mut grpc = self.grpc(PreallocatingCodec::default());
-        Box::pin(async move { grpc.streaming(Once(Some(handler)), self.request).await })
+        Box::pin(async move { grpc.streaming(Handler(Some(handler)), self.request).await })
     }
 
     fn grpc<C: Codec>(&self, codec: C) -> Grpc<C> {
@@ -212,9 +221,9 @@ impl Call {
 }
 
 /// The handler of one call, in the form that tonic takes.
-struct Once<H>(Option<H>);
+struct Handler<H>(Option<H>);
 
-impl<In, Out, F, H> Service<Request<In>> for Once<H>
+impl<In, Out, F, H> Service<Request<In>> for Handler<H>
 where
     H: FnOnce(Request<In>) -> F,
     F: Future<Output = Result<Response<Out>, Status>>,

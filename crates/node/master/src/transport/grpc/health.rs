@@ -47,8 +47,9 @@ impl Health for Service {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let service: Arc<str> = request.into_inner().service.into();
-        let changes = stream::unfold((self.clone(), None), move |watch| next(service.clone(), watch));
+        let statuses =
+            StatusStream { health: self.clone(), service: request.into_inner().service, last: None };
+        let changes = stream::unfold(statuses, StatusStream::next);
         Ok(Response::new(changes.boxed()))
     }
 }
@@ -66,20 +67,24 @@ impl Service {
     }
 }
 
-/// The source of a watch, and the last status that it has sent.
-type Watch = (Service, Option<ServingStatus>);
+/// The changes of one service's status.
+struct StatusStream {
+    health: Service,
+    service: String,
+    last: Option<ServingStatus>,
+}
 
-/// Returns the next status that differs from the last one, or `None` when the master stops.
-async fn next(
-    service: Arc<str>,
-    (mut health, last): Watch,
-) -> Option<(Result<HealthCheckResponse, Status>, Watch)> {
-    loop {
-        let current = health.status(&service);
-        if last != Some(current) {
-            return Some((Ok(response(current)), (health, Some(current))));
+impl StatusStream {
+    /// Returns the next status that differs from the last one, or `None` when the master stops.
+    async fn next(mut self) -> Option<(Result<HealthCheckResponse, Status>, Self)> {
+        loop {
+            let current = self.health.status(&self.service);
+            if self.last != Some(current) {
+                self.last = Some(current);
+                return Some((Ok(response(current)), self));
+            }
+            self.health.leadership.changed().await.ok()?;
         }
-        health.leadership.changed().await.ok()?;
     }
 }
 
