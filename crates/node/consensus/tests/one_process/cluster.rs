@@ -116,9 +116,7 @@ async fn a_crashed_leader_is_replaced_before_the_election_timeout() {
         (known.count() == 3).then_some(())
     };
     until(|| others_know(&cluster)).await;
-    // The connection to the leader is made within moments. Without it, the detector has no proof of the
-    // leader's end.
-    tokio::task::yield_now().await;
+
     cluster.halt(leader).await;
     let started = Instant::now();
     cluster.commit_but(Some(leader), 2).await;
