@@ -125,8 +125,8 @@ pub(super) struct Session {
     subscribe_timeout: Duration,
     asked_masters: AskedMasters,
     watch: LeaderWatch,
-    /// The term of the current stream. A report of a leader in a later term ends the stream. Masters of 0.1 do
-    /// not name their term, so the first report stands for it.
+    /// The term of the current stream. A report of a leader in a later term ends the stream. Masters of 0.1
+    /// do not name their term, so the first report stands for it.
     term: Option<u64>,
     /// True if the current stream has delivered SUBSCRIBED. Reports may be from another cluster until then.
     follows_reports: bool,
@@ -508,7 +508,7 @@ impl Session {
         self.subscription_state.set_id(subscribed.framework_id.clone());
         self.rejecting_masters.clear();
 
-        // The term does not decrease, so that a report ends only one stream, even if a restore resets the terms.
+        // The term never decreases, so a report ends only one stream, even if a restore resets the terms.
         self.term = term(&stream.response).map(|term| term.max(self.term.unwrap_or_default()));
         self.follows_reports = true;
 
