@@ -1,13 +1,13 @@
 //! Converts the messages between the cores, as the real masters and agents do with protobuf. Opaque messages
 //! are plain text here, except those of stacks.
 
-use std::sync::Arc;
+use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
 use mesarch_agent_core::{self as agent, MasterMessage};
 use mesarch_leader_core::{Attach, FromAgent, LinkHandshake, ToAgent};
 use mesarch_mesos_api::convert::resources_from_v1;
-use mesarch_proto::instructions::{Instructions, data_volume::Scope};
+use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{
     AgentInfo, DomainInfo, TaskInfo, TaskStatus,
     domain_info::{FaultDomain, fault_domain},
@@ -23,14 +23,15 @@ use mesarch_state::{
 use mesarch_types::{
     AgentCapabilities, Disk, ExecutorId, FrameworkId, Millis, Resource, Resources, Role, Source, TaskId,
     TaskKey,
-    data::{DataUse, VolumeId},
+    data::{DataUse, VolumeId, VolumeKind},
     parse_resources,
 };
 use prost::Message;
 
 use crate::{
+    host::Host,
+    scenario::{Mount, Mounts},
     scheduler::TASK_PREFIX,
-    stack_file::{Mount, Mounts},
 };
 
 /// Parses resources from a valid text.
@@ -59,14 +60,43 @@ pub(crate) fn volume(id: &str, disk: &str) -> Resources {
     Resources::new(resources(disk).iter().map(made)).expect("texts are made here")
 }
 
+/// The stack, the service and the slot of an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct SlotName<'a> {
+    pub(crate) stack: &'a str,
+    pub(crate) service: &'a str,
+    pub(crate) number: u32,
+}
+
+impl<'a> SlotName<'a> {
+    /// Reads the id of an instance, which begins with `STACK_SERVICE.SLOT.`. Returns `None` for other tasks.
+    pub(crate) fn of(task: &'a TaskId) -> Option<Self> {
+        let (stack, rest) = task.as_str().split_once('_')?;
+        let (service, rest) = rest.split_once('.')?;
+        let (number, _) = rest.split_once('.')?;
+        Some(Self { stack, service, number: number.parse().ok()? })
+    }
+
+    /// Like [`Self::of`], for a task that must be an instance.
+    pub(crate) fn of_instance(task: &'a TaskId) -> Self {
+        Self::of(task).expect("the task belongs to a stack")
+    }
+}
+
+impl fmt::Display for SlotName<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}.{}", self.stack, self.service, self.number)
+    }
+}
+
 /// The behaviour of an instance of a stack.
 pub(crate) struct Program {
     pub(crate) command: String,
     pub(crate) has_check: bool,
     /// True for a container. The only image has a VOLUME.
     pub(crate) has_image: bool,
-    /// The first volume that the instructions name. Only the services of `edits.rs` have several.
-    pub(crate) volume: Option<VolumeId>,
+    /// The id of the image's VOLUME.
+    pub(crate) image_volume: Option<VolumeId>,
     pub(crate) mounts: Mounts,
 }
 
@@ -75,15 +105,15 @@ impl Program {
     pub(crate) fn of(info: &Bytes) -> Option<Self> {
         let task = instance_task(info)?;
         let guarded = Instructions::of_task(info).volumes;
-        let first = guarded.iter().find(|volume| volume.scope() != Scope::External);
-        let volume = first.map(|volume| VolumeId::from(volume.id.as_str()));
+        let mut ids = guarded.iter().map(|volume| VolumeId::from(volume.id.as_str()));
+        let image_volume = ids.find(|id| id.kind() == VolumeKind::Slot);
         let volumes = task.container.iter().flat_map(|container| &container.volumes);
         let mounts = volumes.map(|volume| (volume.container_path.clone(), Mount::of(volume))).collect();
         Some(Self {
             command: task.command?.value?,
             has_check: task.health_check.is_some(),
             has_image: task.container.is_some_and(|container| container.docker.is_some()),
-            volume,
+            image_volume,
             mounts,
         })
     }
@@ -121,15 +151,19 @@ fn read_executor(info: &Bytes) -> ExecutorSpec {
     executor_spec(id, used)
 }
 
-pub(crate) fn agent_spec(number: usize, total: &Resources) -> AgentSpec {
+pub(crate) fn hostname(number: usize) -> Arc<str> {
+    format!("host-{number}").into()
+}
+
+fn agent_spec(number: usize, host: &Host) -> AgentSpec {
     let region = fault_domain::RegionInfo { name: "region".into() };
-    let zone = fault_domain::ZoneInfo { name: format!("zone-{}", number % 2) };
+    let zone = fault_domain::ZoneInfo { name: format!("zone-{}", host.zone) };
     let domain = Some(DomainInfo { fault_domain: Some(FaultDomain { region, zone }) });
     AgentSpec {
         info: AgentInfo { domain, ..AgentInfo::default() }.encode_to_vec().into(),
-        hostname: format!("host-{number}").into(),
+        hostname: hostname(number),
         port: 5051,
-        total: total.clone(),
+        total: host.total.clone(),
         attributes: [].into(),
         capabilities: AgentCapabilities::all(),
         version: Arc::from("1"),
@@ -142,8 +176,8 @@ pub(crate) fn agent_spec(number: usize, total: &Resources) -> AgentSpec {
 }
 
 /// The first message of agent `number` on the link with the serial `link`.
-pub(crate) fn hello(number: usize, total: &Resources, link: u64, hello: agent::Hello) -> LinkHandshake {
-    let spec = agent_spec(number, total);
+pub(crate) fn hello(number: usize, host: &Host, link: u64, hello: agent::Hello) -> LinkHandshake {
+    let spec = agent_spec(number, host);
     let nonce = [number as u8 + 1; 16];
     let process = mesarch_leader_core::Process { id: nonce, link, has_moved: false };
     let Some(agent) = hello.agent else {
@@ -325,7 +359,7 @@ fn run_task(
         checkpoint: owner.spec.checkpoint,
     };
     let key = TaskKey { framework, task, launch };
-    // Some tasks of the random schedulers request resources that no agent has.
+    // Some tasks of the erratic schedulers request resources that no agent has.
     let refused = (launch.index.is_multiple_of(9) && key.task.as_str().starts_with(TASK_PREFIX))
         .then(|| Arc::from("the agent does not have that"));
     let own = |resource: &Resource| resource.reservations.last().is_some();

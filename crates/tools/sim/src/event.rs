@@ -1,15 +1,16 @@
 //! Events of the simulation.
 
+use std::sync::Arc;
+
 use mesarch_agent_core::{MasterMessage, Run, ToMaster};
 use mesarch_leader_core::ProposalId;
 use mesarch_services_core::Survey;
-use mesarch_state::{
-    Command,
-    command::{ChangeStack, OutboxPosition},
-};
+use mesarch_state::{Command, command::OutboxPosition};
 use mesarch_types::{
     AgentId, Epoch, FencingToken, FrameworkId, OfferId, OperationId, StreamId, TaskId, TaskState, UpdateUuid,
 };
+
+use crate::{people::Request, scenario::Step};
 
 /// Number of an agent's connection to a leader. Numbers increase.
 pub(crate) type ConnId = u64;
@@ -59,37 +60,33 @@ pub(crate) enum Event {
     Written { framework: FrameworkId, epoch: Epoch, position: OutboxPosition },
     /// The leader notices that a stream broke.
     StreamGone { framework: FrameworkId, epoch: Epoch },
-    /// The next fault is injected, unless the phase of faults is over.
-    Fault,
-    /// An operator administers an agent.
-    Operate,
-    /// Work arrives in a shared cluster, or an operator changes a quota or a reservation.
-    Arrive,
-    /// A fault hits the leader, or an agent that has a new victim.
-    InterruptPreemption { agent: usize },
-    /// A user changes a stack.
-    UseStacks,
-    /// A user edits, backs up or restores the stack with changing data.
-    EditStack,
-    /// That user repeats a refused request with consent.
-    Consent { request: Box<ChangeStack> },
+    /// An erratic scheduler makes a random call.
+    Improvise { scheduler: usize },
+    /// A step of the scenario is due.
+    Step(Box<Step>),
+    /// A person repeats a request.
+    Repeat { request: Request, command: Command },
+    /// The promises are checked.
+    Observe,
     /// The scheduler of a stack decides.
-    Decide { stack: &'static str },
+    Decide { stack: Arc<str> },
     /// The leader has the agents' answers about the volumes of a stack.
-    Surveyed { term: u64, stack: &'static str, survey: Survey },
+    Surveyed { term: u64, stack: Arc<str>, survey: Survey },
 }
 
 /// The component that waits for the result of a proposal.
 #[derive(Clone, Debug)]
 pub(crate) enum Proposer {
     /// The leader.
-    Mind(ProposalId),
+    Leader(ProposalId),
     /// A subscribing scheduler.
     Subscriber(usize),
     /// A scheduler's call, which gets no result.
     Caller,
     /// The scheduler of a stack.
-    Stack(&'static str),
+    Stack(Arc<str>),
+    /// An operator, or the user of a stack.
+    Person(Request),
 }
 
 /// Action of an executor.

@@ -6,9 +6,10 @@ use mesarch_agent_core::{Agent, Config, Input, Now, Output, Record, Run};
 use mesarch_types::{AgentId, Millis, Resource, Resources, WallMillis, data::DataUse};
 
 use crate::{
+    convert,
     data::FileSystem,
     event::{Act, ConnId, Event},
-    process::Process,
+    process::{Process, StartedTask},
     world::World,
 };
 
@@ -17,8 +18,9 @@ use crate::{
 pub(crate) struct Host {
     /// `None` while the agent's process is down.
     pub(crate) core: Option<Agent>,
-    /// The resources of the machine.
+    /// The resources of the machine; empty until an operator adds it.
     pub(crate) total: Resources,
+    pub(crate) zone: usize,
     pub(crate) disk: Vec<Record>,
     pub(crate) processes: BTreeMap<Run, Process>,
     pub(crate) conn: Option<ConnId>,
@@ -26,6 +28,15 @@ pub(crate) struct Host {
     pub(crate) dies_next: bool,
     /// The machine cannot connect before this time.
     pub(crate) away_until: Millis,
+    /// The agent's process cannot start before this time.
+    pub(crate) down_until: Millis,
+    /// True from a loss of power until the agent has started again.
+    pub(crate) has_rebooted: bool,
+    /// The last time at which the agent was gone, or its machine down for maintenance.
+    pub(crate) removed_at: Option<Millis>,
+    pub(crate) slowness: Slowness,
+    /// The id of the agent, once it has registered.
+    pub(crate) id: Option<AgentId>,
     /// The persistent volumes of frameworks on the machine's disk.
     pub(crate) volumes: BTreeSet<String>,
     /// The local data of stacks.
@@ -34,10 +45,37 @@ pub(crate) struct Host {
     pub(crate) data_uses: Vec<DataUse>,
 }
 
+/// The delays of a slow host.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Slowness {
+    pub(crate) until: Millis,
+    pub(crate) start: Millis,
+    pub(crate) stop: Millis,
+}
+
 impl Host {
-    /// The agent's id, if it has registered and its process runs.
-    pub(crate) fn id(&self) -> Option<&AgentId> {
-        self.core.as_ref()?.id()
+    pub(crate) fn exists(&self) -> bool {
+        !self.total.is_empty()
+    }
+
+    /// Returns true if the agent never reaches the masters again.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.down_until.max(self.away_until) == Millis::FOREVER
+    }
+
+    /// Returns true after the masters have told the agent to shut down. It then only stops its executors.
+    pub(crate) fn is_shut_down(&self) -> bool {
+        self.core.as_ref().is_some_and(|core| core.ended().is_some())
+    }
+
+    /// Returns true if the masters have ended a task by removing its agent, without a report of its end.
+    pub(crate) fn is_abandoned(&self, task: &StartedTask) -> bool {
+        self.removed_at.is_some_and(|at| task.launched <= at)
+    }
+
+    /// The present delays.
+    pub(crate) fn delays(&self, now: Millis) -> Slowness {
+        if now < self.slowness.until { self.slowness } else { Slowness::default() }
     }
 
     fn align_volumes(&mut self, made: &Resources, gone: &Resources) {
@@ -60,9 +98,17 @@ impl World {
     }
 
     pub(crate) fn start_agent(&mut self, agent: usize) {
-        if self.hosts[agent].core.is_some() {
+        let host = &mut self.hosts[agent];
+        if host.core.is_some() {
             return;
         }
+        if self.now < host.down_until {
+            let until = host.down_until;
+            return self.at(until, Event::Start { agent });
+        }
+
+        let has_rebooted = std::mem::take(&mut host.has_rebooted);
+        self.note_line(format_args!("host-{agent}: the agent starts"));
         let now = self.agent_now();
         let disk = self.hosts[agent].disk.clone();
         let config = Config { total: self.hosts[agent].total.clone(), ..Config::default() };
@@ -73,6 +119,8 @@ impl World {
         for run in runs {
             if self.hosts[agent].processes.contains_key(&run) {
                 self.soon(10, 800, Event::Executor { agent, run, act: Act::Subscribe });
+            } else if has_rebooted {
+                self.agent_step(agent, Input::ExecutorEndedByReboot { run });
             } else {
                 self.agent_step(agent, Input::ExecutorExited { run, status: -1 });
             }
@@ -80,6 +128,7 @@ impl World {
         self.soon(1, 50, Event::Connect { agent });
     }
 
+    /// Kills the agent. It starts again within 8 s, unless its host stays down.
     pub(crate) fn agent_dies(&mut self, agent: usize) {
         let host = &mut self.hosts[agent];
         let Some(core) = host.core.take() else { return };
@@ -108,10 +157,15 @@ impl World {
 
     pub(crate) fn agent_step(&mut self, agent: usize, input: Input) {
         let now = self.agent_now();
-        let Some(core) = &mut self.hosts[agent].core else {
+        let host = &mut self.hosts[agent];
+        let Some(core) = &mut host.core else {
             return;
         };
+
         let outputs = core.step(now, input);
+        if host.id.is_none() {
+            host.id = core.id().cloned();
+        }
         self.perform_agent(agent, outputs);
     }
 
@@ -159,11 +213,29 @@ impl World {
         }
     }
 
+    /// Records which agents an operator has removed.
+    pub(crate) fn note_removals(&mut self) {
+        let state = &self.master.state;
+        for (number, host) in self.hosts.iter_mut().enumerate() {
+            let is_gone = host.id.as_ref().is_some_and(|id| state.gone_agent(id).is_some());
+            if is_gone || state.is_down(&convert::hostname(number)) {
+                host.removed_at = Some(self.now);
+            }
+        }
+    }
+
     // Connection.
+
+    /// Returns the id of a host's agent if it is attached, and its connection works.
+    pub(crate) fn connected_agent<'a>(&self, host: &'a Host) -> Option<&'a AgentId> {
+        let state = &self.master.state;
+        let id = host.id.as_ref()?;
+        (self.is_through(host.conn?) && state.is_attached(state.agent(id)?)).then_some(id)
+    }
 
     pub(crate) fn connect(&mut self, agent: usize) {
         let host = &self.hosts[agent];
-        if host.core.is_none() || host.conn.is_some() {
+        if host.core.is_none() || host.conn.is_some() || host.is_shut_down() {
             return;
         }
         if self.now < host.away_until {

@@ -1,18 +1,22 @@
-//! Deterministic simulator for a whole cluster: it runs the unchanged cores (`state`, `leader-core`,
-//! `agent-core`, `services-core`) in virtual time, with faults that are generated from a seed.
+//! Deterministic simulator for a whole cluster. It runs the unchanged cores (`state`, `leader-core`,
+//! `agent-core`, `services-core`) in virtual time, with the settings of production.
 //!
 //! One thread simulates masters as a replicated log with leaders that die, agents with disks, executors that
-//! survive their agents, and schedulers that disconnect and repeat their calls. A run starts with a phase of
-//! faults and ends with a phase without faults. Safety invariants are checked all the time, liveness
-//! invariants at the end.
+//! survive their agents, and schedulers that disconnect and repeat their calls.
 //!
-//! Start reading at `world.rs` for the event loop, then `master.rs`, `host.rs`, `scheduler.rs`, `stacks.rs`
-//! and `edits.rs` for the simulated I/O, and `invariants.rs` for the checks. [`sharing`] also lets a test
-//! play one case step by step.
+//! | part | files | question |
+//! |---|---|---|
+//! | input | `scenario/` | What do people do, and what fails? A seed draws it, and a failure shrinks it. |
+//! | phases | `run.rs`, or `cluster.rs` for a test that takes one step at a time | When does a run end? |
+//! | steps | `people.rs`, `faults.rs` | What does a step do? |
+//! | I/O | `world.rs`, `master.rs`, `stacks.rs`, `host.rs`, `process.rs`, `data.rs`, `scheduler.rs`, `backlog.rs` | What surrounds the cores? |
+//! | safety | `invariants/` | What must never happen? |
+//! | liveness | `promises/` | What must happen in time? |
+//! | coverage | `coverage.rs` | Which situations have occurred? |
 //!
 //! Invariants:
 //!
-//! - [`run`] depends only on its [`Options`]: the same seed gives the same trace, event by event.
+//! - [`run`] depends only on its arguments: the same [`Scenario`] gives the same trace, event by event.
 //! - The simulated I/O behaves as badly as the real one can. Messages are late, lost or truncated, but keep
 //!   their order within a connection. Messages of a broken connection may arrive after a newer connection was
 //!   opened. Schedulers reuse the ids of ended tasks.
@@ -24,24 +28,31 @@
 //! cost too much. The exceptions are the comparison of the masters' states (`comparison.rs`) and the rule for
 //! sick leaders (`handover.rs`).
 
-mod chaos;
+mod backlog;
+mod cluster;
 mod comparison;
 mod convert;
+mod coverage;
 mod data;
-mod edits;
 mod event;
+mod faults;
 mod handover;
 mod host;
 mod invariants;
 mod master;
+mod people;
 mod process;
+mod promises;
 mod rng;
+mod run;
+mod scenario;
 mod scheduler;
-pub mod sharing;
-mod stack_file;
 mod stacks;
 mod world;
 
-pub use edits::EditCounts;
+pub use cluster::{AGENT, Cluster};
+pub use coverage::Coverage;
 pub use invariants::Violation;
-pub use world::{Options, Report, Returns, Workload, run};
+pub use promises::SET_ASIDE;
+pub use run::{Options, Report, run};
+pub use scenario::{ENDLESS, Kind, Mount, OfferAnswer, Scenario, Service, Step, Work};

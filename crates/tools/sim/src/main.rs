@@ -1,7 +1,6 @@
-//! Runs simulations of many seeds in parallel, one per processor: `mesarch-sim --seeds N`.
+//! Runs a campaign of many seeds in parallel, or one scenario.
 //!
-//! If an invariant is violated, the exit status is 1, and standard error shows the seed and the end of its
-//! trace.
+//! After a violation, the exit status is 1, and the output has a shrunk scenario that repeats it.
 #![expect(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -11,8 +10,11 @@
 )]
 
 use std::{
+    collections::BTreeMap,
+    fs,
     ops::Range,
     panic::catch_unwind,
+    path::PathBuf,
     process::ExitCode,
     sync::{
         atomic::{AtomicU64, Ordering},
@@ -23,56 +25,46 @@ use std::{
 };
 
 use clap::{Parser, value_parser};
-use mesarch_sim::{EditCounts, Options, Report, Returns, Workload, run};
+use mesarch_sim::{Coverage, Options, Report, SET_ASIDE, Scenario, run};
 
-/// Simulates a cluster in virtual time, with faults that are generated from a seed. The same seed with the
-/// same options gives the same trace.
+/// Interval between two progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of seeds from which each kind of step, wait and hold must occur.
+const COVERAGE_SEEDS_MIN: u64 = 2000;
+/// Number of seeds that a campaign lists for each violated check.
+const SEEDS_SHOWN: usize = 20;
+/// Time by which the failure of a shrunk scenario may come later.
+const SHRINK_SLACK_MS: u64 = 20_000;
+/// The name of the failure of a run that panics.
+const NO_PANIC: &str = "nothing panics";
+
+/// Simulates clusters in virtual time. Each seed draws a cluster, its workloads, its operators and its
+/// faults. A failing seed is shrunk to a few steps.
 #[derive(Parser)]
 #[command(name = "mesarch-sim")]
 struct Arguments {
-    /// Number of seeds to run.
+    /// Number of seeds to run. From 2000 on, the campaign fails if a kind of step, wait or hold never occurs.
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(1..))]
     seeds: u64,
     /// First seed.
     #[arg(long, default_value_t = 0)]
     first: u64,
-    /// Run only this seed.
-    #[arg(long, conflicts_with_all = ["seeds", "first"], value_parser = value_parser!(u64).range(..u64::MAX))]
+    /// Run only this seed, and print its scenario.
+    #[arg(long, conflicts_with_all = ["seeds", "first"])]
     seed: Option<u64>,
-    /// Duration of the phase with faults, in ms of virtual time. The default is one minute, or four with
-    /// --edits.
-    #[arg(long)]
-    chaos_ms: Option<u64>,
-    /// Duration of the following phase without faults, in ms of virtual time.
-    #[arg(long, default_value_t = Options::default().heal_ms)]
-    heal_ms: u64,
-    /// Number of agents, at most 200.
-    #[arg(long, default_value_t = Options::default().agents, value_parser = agents)]
-    agents: usize,
-    /// Number of schedulers.
-    #[arg(long, default_value_t = Options::default().schedulers)]
-    schedulers: usize,
-    /// Also simulate operators that drain, deactivate and reactivate agents.
-    #[arg(long)]
-    operators: bool,
-    /// Also simulate stacks, and a user who deploys and scales them.
-    #[arg(long)]
-    stacks: bool,
-    /// Instead of schedulers, simulate a user who edits, scales, rolls back and restores a stack with data.
-    #[arg(long, conflicts_with_all = ["stacks", "schedulers"])]
-    edits: bool,
-    /// Instead of schedulers, simulate regular and preemptible frameworks, jobs and services that compete. A
-    /// run lasts until their work is done, and fails after --heal-ms without progress.
-    #[arg(long, conflicts_with_all = ["stacks", "edits", "schedulers"])]
-    sharing: bool,
-    /// Check the whole state only after some commands, and compare replicas only for some seeds, to run more
-    /// seeds in the same time.
-    #[arg(long)]
-    quick: bool,
-    /// Print the full trace of failed seeds, or of the seed given with --seed, instead of its last lines.
+    /// Run the scenario in this file.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first", "seed"])]
+    scenario: Option<PathBuf>,
+    /// Fail on a promise that is set aside. A part of its text is enough.
+    #[arg(long, value_name = "PROMISE", value_parser = promise)]
+    enforce: Option<&'static str>,
+    /// Print each event of the run that --seed or --scenario names.
     #[arg(long)]
     trace: bool,
-    /// Inject a known bug, to test that an invariant detects it.
+    /// Report failing seeds as they are, without shrinking them.
+    #[arg(long)]
+    no_shrink: bool,
+    /// Inject a known bug, to test that a check detects it.
     #[cfg(feature = "faults")]
     #[arg(long = "fault", value_name = "NAME", value_parser = fault)]
     faults: Vec<mesarch_fault_injection::Fault>,
@@ -83,45 +75,41 @@ fn fault(name: &str) -> Result<mesarch_fault_injection::Fault, String> {
     mesarch_fault_injection::Fault::named(name).ok_or_else(|| "unknown fault".to_owned())
 }
 
-fn agents(text: &str) -> Result<usize, String> {
-    let count = text.parse().map_err(|_| "not a number".to_owned())?;
-    if (1..=200).contains(&count) { Ok(count) } else { Err("must be between 1 and 200".to_owned()) }
-}
-
-impl Arguments {
-    fn seeds(&self) -> Range<u64> {
-        match self.seed {
-            Some(seed) => seed..seed.saturating_add(1),
-            None => self.first..self.first.saturating_add(self.seeds),
-        }
-    }
-
-    fn options(&self, seed: u64) -> Options {
-        let workload = if self.edits {
-            Workload::Edits
-        } else if self.sharing {
-            Workload::Sharing
-        } else if self.stacks {
-            Workload::Stacks
-        } else {
-            Workload::Frameworks
-        };
-        Options {
-            seed,
-            chaos_ms: self.chaos_ms.unwrap_or(workload.chaos_ms()),
-            heal_ms: self.heal_ms,
-            agents: self.agents,
-            schedulers: self.schedulers,
-            operators: self.operators,
-            workload,
-            quick: self.quick,
-            trace: self.trace,
-        }
+fn promise(text: &str) -> Result<&'static str, String> {
+    let matching: Vec<_> = SET_ASIDE.iter().filter(|promise| promise.contains(text)).collect();
+    match matching[..] {
+        [promise] => Ok(promise),
+        _ => Err(format!("must be a part of exactly one of these:\n  {}", SET_ASIDE.join("\n  "))),
     }
 }
 
-/// Interval between two progress messages.
-const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// The sums of all runs.
+#[derive(Default)]
+struct Campaign {
+    seeds: u64,
+    simulated_ms: u64,
+    coverage: Coverage,
+    /// The seeds that violate each promise that is set aside.
+    findings: BTreeMap<&'static str, Vec<u64>>,
+    /// The seeds that violate each other check.
+    failures: BTreeMap<&'static str, Vec<u64>>,
+}
+
+impl Campaign {
+    fn add(&mut self, seed: u64, report: Option<Report>) {
+        self.seeds += 1;
+        if let Some(failure) = failure_of(report.as_ref()) {
+            self.failures.entry(failure).or_default().push(seed);
+        }
+
+        let Some(report) = report else { return };
+        self.simulated_ms += report.simulated_ms;
+        self.coverage.add(&report.coverage);
+        for finding in report.findings {
+            self.findings.entry(finding.invariant).or_default().push(seed);
+        }
+    }
+}
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
@@ -129,51 +117,124 @@ fn main() -> ExitCode {
     for fault in &arguments.faults {
         mesarch_fault_injection::switch_on(*fault);
     }
-    let seeds = arguments.seeds();
-    let began = Instant::now();
-    let mut played = 0_u64;
-    let mut failed = 0_u64;
-    let mut last_progress = began;
-    let mut returns = Returns::default();
-    let mut edits = EditCounts::default();
-    let mut preemptions = 0;
-    let mut simulated_ms = 0_u64;
-    play(&arguments, |seed, report| {
-        played += 1;
-        failed += u64::from(!is_good(&arguments, seed, report.as_ref()));
-        if let Some(report) = report {
-            returns.add(report.returns);
-            edits.add(report.edits);
-            preemptions += report.preemptions;
-            simulated_ms += report.simulated_ms;
-        }
-        if last_progress.elapsed() > REPORT_EVERY {
-            last_progress = Instant::now();
-            eprintln!("{played} of {} seeds, {failed} failed", seeds.end - seeds.start);
-        }
-    });
-    let took = began.elapsed().as_secs_f64();
-    let minutes = simulated_ms as f64 / 60_000.0;
-    println!(
-        "seeds {} to {}: {failed} failed; {minutes:.0} simulated minutes in {took:.1} s, {:.0} a second; agents that came back: {returns:?}",
-        seeds.start,
-        seeds.end.saturating_sub(1),
-        minutes / took
-    );
-    if arguments.edits {
-        println!("{edits:?}");
-    }
-    if arguments.sharing {
-        println!("{preemptions} preemptions");
-    }
-    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+
+    let has_passed = match (&arguments.scenario, arguments.seed) {
+        (Some(path), _) => match read_scenario(path) {
+            Ok(scenario) => run_one(&arguments, &scenario),
+            Err(error) => {
+                eprintln!("cannot read {}: {error}", path.display());
+                return ExitCode::from(2);
+            }
+        },
+        (None, Some(seed)) => run_one(&arguments, &Scenario::draw(seed)),
+        (None, None) => run_campaign(&arguments),
+    };
+    if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Runs all seeds and passes each report to `on_report`; `None` if the simulation panicked.
-fn play(arguments: &Arguments, mut on_report: impl FnMut(u64, Option<Report>)) {
-    let Range { start, end } = arguments.seeds();
+fn read_scenario(path: &PathBuf) -> Result<Scenario, Box<dyn std::error::Error>> {
+    Ok(Scenario::parse(fs::read_to_string(path)?.leak())?)
+}
+
+/// Returns `None` if the simulation panics.
+fn try_run(scenario: &Scenario, options: Options) -> Option<Report> {
+    catch_unwind(|| run(scenario, options)).ok()
+}
+
+fn failure_of(report: Option<&Report>) -> Option<&'static str> {
+    match report {
+        Some(report) => report.violation.as_ref().map(|violation| violation.invariant),
+        None => Some(NO_PANIC),
+    }
+}
+
+/// Runs a scenario, shrinks it if it fails, and prints it with its result. Returns true if it passes.
+fn run_one(arguments: &Arguments, scenario: &Scenario) -> bool {
+    let options = Options { enforced: arguments.enforce, ..Options::default() };
+    let report = try_run(scenario, options);
+    let failure = failure_of(report.as_ref());
+    let scenario = if failure.is_some() && !arguments.no_shrink {
+        // A simpler scenario need not fail much later.
+        let short =
+            Options { ends_at: report.map(|report| report.simulated_ms + SHRINK_SLACK_MS), ..options };
+        scenario.shrink(|candidate| failure_of(try_run(candidate, short).as_ref()) == failure)
+    } else {
+        scenario.clone()
+    };
+
+    println!("{scenario}");
+    let Some(report) = try_run(&scenario, Options { traces_events: arguments.trace, ..options }) else {
+        println!("FAILED: {NO_PANIC}");
+        return false;
+    };
+    if failure.is_some() || arguments.trace {
+        println!("  {}", report.lines.join("\n  "));
+    }
+    for finding in &report.findings {
+        println!("set aside: {}", finding.invariant);
+    }
+
+    match &report.violation {
+        Some(violation) => println!("FAILED: {violation}"),
+        None => println!("passed after {} s and {} events", report.simulated_ms / 1000, report.events),
+    }
+    failure.is_none()
+}
+
+fn run_campaign(arguments: &Arguments) -> bool {
+    let seeds = arguments.first..arguments.first.saturating_add(arguments.seeds);
+    let options = Options { enforced: arguments.enforce, ..Options::default() };
+    let began = Instant::now();
+    let mut last_progress = began;
+    let mut campaign = Campaign::default();
+    run_in_parallel(seeds.clone(), options, |seed, report| {
+        campaign.add(seed, report);
+        if last_progress.elapsed() > PROGRESS_INTERVAL {
+            last_progress = Instant::now();
+            let failed: usize = campaign.failures.values().map(Vec::len).sum();
+            eprintln!("{} of {} seeds, {failed} failed", campaign.seeds, arguments.seeds);
+        }
+    });
+
+    print!("{}", campaign.coverage);
+    let missing = campaign.coverage.missing();
+    if !missing.is_empty() {
+        println!("never occurred: {}", missing.join(", "));
+    }
+    print_seeds("set aside", &mut campaign.findings);
+    print_seeds("FAILED", &mut campaign.failures);
+    println!(
+        "seeds {} to {}: {:.1} simulated hours in {:.0} s",
+        seeds.start,
+        seeds.end - 1,
+        campaign.simulated_ms as f64 / 3_600_000.0,
+        began.elapsed().as_secs_f64(),
+    );
+
+    if !arguments.no_shrink {
+        for (failure, seeds) in &campaign.failures {
+            println!("\nShrinking seed {}, which violates \"{failure}\":", seeds[0]);
+            run_one(arguments, &Scenario::draw(seeds[0]));
+        }
+    }
+    campaign.failures.is_empty() && (missing.is_empty() || arguments.seeds < COVERAGE_SEEDS_MIN)
+}
+
+fn print_seeds(heading: &str, seeds_by_check: &mut BTreeMap<&'static str, Vec<u64>>) {
+    for (check, seeds) in seeds_by_check {
+        seeds.sort_unstable();
+        println!(
+            "{heading}: {check}: {} seeds, first {:?}",
+            seeds.len(),
+            &seeds[..seeds.len().min(SEEDS_SHOWN)]
+        );
+    }
+}
+
+/// Runs the seeds on all processors, and passes each result of [`try_run`] to `on_report`.
+fn run_in_parallel(seeds: Range<u64>, options: Options, mut on_report: impl FnMut(u64, Option<Report>)) {
     let (sender, receiver) = mpsc::channel();
-    let next = AtomicU64::new(start);
+    let next = AtomicU64::new(seeds.start);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             let sender = sender.clone();
@@ -181,46 +242,18 @@ fn play(arguments: &Arguments, mut on_report: impl FnMut(u64, Option<Report>)) {
             scope.spawn(move || {
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
-                    let options = arguments.options(seed);
-                    if seed >= end || sender.send((seed, catch_unwind(|| run(options)).ok())).is_err() {
+                    if seed >= seeds.end
+                        || sender.send((seed, try_run(&Scenario::draw(seed), options))).is_err()
+                    {
                         return;
                     }
                 }
             });
         }
+
         drop(sender);
         for (seed, report) in receiver {
             on_report(seed, report);
         }
     });
-}
-
-/// Prints the result if it is a failure or if a single seed was requested. Returns true if no invariant was
-/// violated.
-fn is_good(arguments: &Arguments, seed: u64, report: Option<&Report>) -> bool {
-    let Some(report) = report else {
-        eprintln!("seed {seed} FAILED: panicked, see above");
-        return false;
-    };
-    if arguments.seed.is_some() {
-        println!(
-            "seed {seed}: {} events, {} entries, {} terms, {} tasks, {} ids again, {} late, trace {:016x}",
-            report.events,
-            report.entries,
-            report.terms,
-            report.tasks,
-            report.reused,
-            report.late,
-            report.trace_hash
-        );
-    }
-    if report.violation.is_some() || arguments.trace && arguments.seed.is_some() {
-        for line in &report.lines {
-            eprintln!("  {line}");
-        }
-    }
-    if let Some(violation) = &report.violation {
-        eprintln!("seed {seed} FAILED: {violation}");
-    }
-    report.violation.is_none()
 }

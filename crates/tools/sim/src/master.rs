@@ -15,17 +15,26 @@ use mesarch_state::{
     outcome::CommandRejection,
     snapshot,
 };
-use mesarch_types::{ClusterId, CommandStamp, Epoch, FencingToken, FrameworkId, Millis};
+use mesarch_types::{ClusterId, CommandStamp, Epoch, FencingToken, FrameworkId, Millis, WallMillis};
 
 use crate::{
     convert,
+    coverage::Situation,
     event::{ConnId, Event, News, Proposer},
     invariants::{Violation, WatchBackup, check_replicas, launched},
     stacks::StackLoop,
-    world::{Workload, World},
+    world::World,
 };
 
 const CLUSTER: ClusterId = ClusterId([0xc1; 16]);
+/// The true time of day at the start. A minute ends 25 s later, so that faults hit a scheduled time.
+const START_OF_RUN: WallMillis = WallMillis(86_400_000 + 35_000);
+/// Maximum cluster time that a new term adds for the time since the last entry, as in the real master.
+const ABSENCE_MAX: Millis = Millis::from_secs(10);
+/// Percentage of the leader's proposals that an overload drops.
+const OVERLOAD_LOSS_PERCENT: u64 = 5;
+/// Number of commands between two checks of the whole state, unless the run is thorough.
+const STATE_CHECK_EVERY: usize = 128;
 
 /// All masters together.
 #[derive(Default)]
@@ -36,12 +45,23 @@ pub(crate) struct Master {
     pub(crate) base: Option<State>,
     restores: u64,
     /// Log index of the last entry.
-    index: u64,
+    pub(crate) index: u64,
+    /// The time of each entry, in the order of the log.
+    entry_times: Vec<Millis>,
+    /// Cluster time minus the true time, in ms.
+    cluster_time_offset: i64,
+    /// The error of the leader's wall clock, in ms.
+    clock_error: i64,
+    /// The error of the next leader's wall clock, in ms.
+    pub(crate) next_clock_error: i64,
+    pub(crate) overloaded_until: Millis,
     pub(crate) term: u64,
     pub(crate) leader: Option<Leader>,
     pub(crate) conns: BTreeMap<ConnId, Conn>,
     /// Broken connections that may still deliver messages.
     pub(crate) torn: BTreeMap<ConnId, TruncatedConnection>,
+    /// Connections that the leader has closed. They still deliver what it has sent before.
+    closing: BTreeMap<ConnId, usize>,
     pub(crate) streams: BTreeMap<FrameworkId, Stream>,
     pub(crate) stack_loop: StackLoop,
     /// Inputs for entries that were applied but not yet passed to the leader.
@@ -51,7 +71,7 @@ pub(crate) struct Master {
 
 /// A backup of the masters.
 pub(crate) struct Backup {
-    state: State,
+    pub(crate) state: State,
     watch: WatchBackup,
 }
 
@@ -87,6 +107,16 @@ impl Master {
     pub(crate) fn is_leader_caught_up(&self) -> bool {
         self.held.is_empty()
     }
+
+    /// The true time at which an entry was applied.
+    pub(crate) fn entry_time(&self, index: u64) -> Millis {
+        self.entry_times[index as usize - 1]
+    }
+
+    /// Converts a cluster time of this term to the true time.
+    pub(crate) fn true_time(&self, cluster_time: Millis) -> Millis {
+        Millis(cluster_time.0.saturating_add_signed(-self.cluster_time_offset))
+    }
 }
 
 impl World {
@@ -94,7 +124,37 @@ impl World {
         Link { term: self.master.term, serial: conn }
     }
 
+    // Clocks.
+
+    /// The leader's monotonic clock.
+    pub(crate) fn cluster_time(&self) -> Millis {
+        Millis(self.now.0.saturating_add_signed(self.master.cluster_time_offset))
+    }
+
+    pub(crate) fn true_wall(&self) -> WallMillis {
+        WallMillis(START_OF_RUN.0 + self.now.0)
+    }
+
+    /// The leader's time of day.
+    pub(crate) fn wall(&self) -> WallMillis {
+        WallMillis(self.true_wall().0.saturating_add_signed(self.master.clock_error))
+    }
+
+    /// Continues cluster time from the state. The wall clocks tell how long ago its last entry was.
+    fn set_clocks(&mut self) {
+        self.master.clock_error = self.master.next_clock_error;
+
+        let state = &self.master.state;
+        let absence = Millis(self.wall().0.saturating_sub(state.wall().0)).min(ABSENCE_MAX);
+        let cluster_time = state.now().saturating_add(absence);
+        self.master.cluster_time_offset = cluster_time.0.cast_signed() - self.now.0.cast_signed();
+    }
+
     // The log.
+
+    fn drops_proposal(&mut self) -> bool {
+        self.now < self.master.overloaded_until && self.rng.chance(OVERLOAD_LOSS_PERCENT)
+    }
 
     /// Schedules a proposal after all earlier ones.
     pub(crate) fn propose(&mut self, proposer: Proposer, command: Command) {
@@ -109,22 +169,22 @@ impl World {
         if term != self.master.term || self.master.leader.is_none() {
             return;
         }
-        if let Proposer::Mind(id) = proposer
-            && !self.calm
-            && self.rng.chance(2)
+        if let Proposer::Leader(id) = proposer
+            && self.drops_proposal()
         {
             // The proposal loses its place, because a later one was committed first.
-            return self.mind(Input::Lost { id, why: ProposalFailure::QueueFull });
+            return self.step_leader(Input::Lost { id, why: ProposalFailure::QueueFull });
         }
         let (proposers, commands): (Vec<_>, Vec<_>) = self.entry(term, proposer, command).into_iter().unzip();
-        let (outcomes, applied) = self.apply(commands);
+        let (outcomes, applied) = self.apply(commands.clone());
         let index = self.master.index;
         let mut answers = Vec::new();
-        for (proposer, outcome) in proposers.into_iter().zip(outcomes) {
+        for ((proposer, command), outcome) in proposers.into_iter().zip(commands).zip(outcomes) {
             match proposer {
                 Proposer::Subscriber(scheduler) => self.subscribed(scheduler, &outcome),
-                Proposer::Mind(id) => answers.push(Input::Answered { id, outcome, index }),
-                Proposer::Stack(stack) => self.step_resolved(stack),
+                Proposer::Leader(id) => answers.push(Input::Answered { id, outcome, index }),
+                Proposer::Stack(stack) => self.step_resolved(&stack),
+                Proposer::Person(request) => self.answered(request, command, &outcome),
                 Proposer::Caller => {}
             }
         }
@@ -145,7 +205,7 @@ impl World {
             if let Input::Applied { changes, .. } = &input {
                 self.wake_changed_stacks(changes);
             }
-            self.mind(input);
+            self.step_leader(input);
         }
     }
 
@@ -165,6 +225,7 @@ impl World {
 
     fn apply(&mut self, commands: Vec<Command>) -> (Vec<Outcome>, Input) {
         self.master.index += 1;
+        self.master.entry_times.push(self.now);
         let index = self.master.index;
         let mut outcomes = Vec::new();
         let mut changes = Vec::new();
@@ -172,8 +233,8 @@ impl World {
         for (position, command) in (0..).zip(commands) {
             let term = self.master.term;
             let wall = self.wall();
-            let applied =
-                self.apply_one(CommandStamp { index, position, term, now: self.now, wall }, command);
+            let now = self.cluster_time();
+            let applied = self.apply_one(CommandStamp { index, position, term, now, wall }, command);
             outcomes.push(applied.outcome);
             changes.extend(applied.changes);
             effects.extend(applied.effects);
@@ -184,21 +245,16 @@ impl World {
     fn apply_one(&mut self, at: CommandStamp, command: Command) -> Applied {
         self.master.log.push((at, command.clone()));
         let applied = self.master.state.apply(at, command.clone());
-        self.watch.applied(&self.master.state, &command, &applied);
-        match self.options.workload {
-            Workload::Frameworks => {}
-            Workload::Stacks => self.watch.check_stacks(&self.master.state, at, &command, &applied.outcome),
-            Workload::Sharing => self.follow_sharing(&command, &applied.outcome),
-            Workload::Edits => {
-                self.watch.consents.applied(&self.master.state, &self.hosts, &command, &applied.outcome);
-                self.follow_edits(&command, &applied.outcome);
-            }
-        }
-        if !self.options.quick
-            || self.master.log.len().is_multiple_of(self.options.workload.quick_check_every())
-        {
+
+        self.watch.applied(&self.master.state, &self.hosts, at, &command, &applied);
+        if self.is_thorough() || self.master.log.len().is_multiple_of(STATE_CHECK_EVERY) {
             self.watch.check_state(&self.master.state, &command);
         }
+        if matches!(command, Command::MarkAgentGone(_) | Command::StartMaintenance(_)) {
+            self.note_removals();
+        }
+        self.check_command(&command, &applied.outcome);
+
         for (framework, task) in launched(&command, &applied.outcome) {
             let owner =
                 |scheduler: &&mut crate::scheduler::Scheduler| scheduler.id.as_ref() == Some(framework);
@@ -237,7 +293,8 @@ impl World {
         master.base = Some(master.state.clone());
         master.log.clear();
         master.restores += 1;
-        self.watch.restore(&master.state, backup.watch);
+        self.watch.restore(&master.state, master.index, backup.watch);
+        self.promises.restored();
     }
 
     // Leadership.
@@ -250,6 +307,7 @@ impl World {
             self.restore();
         }
         self.master.term += 1;
+        self.set_clocks();
         let begin = BeginTerm {
             cluster: CLUSTER,
             incarnation: 1 + self.master.restores,
@@ -259,25 +317,18 @@ impl World {
         };
         self.apply(vec![Command::BeginTerm(begin)]);
         let index = self.master.index;
-        let (leader, outputs) = Leader::begin(self.config(), &self.master.state, index, self.now);
+        let (leader, outputs) =
+            Leader::begin(Config::default(), &self.master.state, index, self.cluster_time());
         self.master.leader = Some(leader);
         self.start_stack_loop();
         self.carry_out(outputs);
-    }
-
-    /// The leader's configuration. With odd seeds, agents are marked unreachable after a short time, so that
-    /// many of them return later.
-    fn config(&self) -> Config {
-        let impatient = !self.options.seed.is_multiple_of(2);
-        let config = Config { agent_removal_limit_percent: 100, ..Config::default() };
-        if impatient { Config { agent_reregister_timeout: Millis(8_000), ..config } } else { config }
     }
 
     pub(crate) fn leader_dies(&mut self) {
         let Some(leader) = self.master.leader.take() else {
             return;
         };
-        self.add_counters(leader.counters());
+        self.coverage.count_returns(leader.counters());
         let proposed = self.take_proposals();
         let kept = self.rng.index(proposed.len() + 1);
         for command in proposed.into_iter().take(kept) {
@@ -309,11 +360,12 @@ impl World {
 
     // The leader's state machine.
 
-    pub(crate) fn mind(&mut self, input: Input) {
+    pub(crate) fn step_leader(&mut self, input: Input) {
+        let now = self.cluster_time();
         let Some(leader) = &mut self.master.leader else {
             return;
         };
-        let outputs = leader.step(&self.master.state, self.now, input);
+        let outputs = leader.step(&self.master.state, now, input);
         self.carry_out(outputs);
     }
 
@@ -329,11 +381,11 @@ impl World {
     }
 
     fn proposed(&mut self, id: ProposalId, command: Command) {
-        if !self.calm && self.rng.chance(3) {
+        if self.drops_proposal() {
             let term = self.master.term;
             return self.soon(1, 5, Event::QueueFull { term, id });
         }
-        self.propose(Proposer::Mind(id), command);
+        self.propose(Proposer::Leader(id), command);
     }
 
     fn send(&mut self, link: Link, message: ToAgent) {
@@ -356,10 +408,13 @@ impl World {
     }
 
     fn close(&mut self, conn: ConnId) {
-        if let Some(end) = self.master.conns.remove(&conn) {
-            self.tear(conn, end.agent);
-            self.soon(1, 50, Event::AgentEndGone { agent: end.agent, conn });
+        let Some(end) = self.master.conns.remove(&conn) else { return };
+        if !end.cut {
+            self.master.closing.insert(conn, end.agent);
         }
+
+        let last_arrival = end.down_at.saturating_sub(self.now).0;
+        self.soon(last_arrival + 1, last_arrival + 50, Event::AgentEndGone { agent: end.agent, conn });
     }
 
     /// Delays all further messages of a connection until `stalled` is over.
@@ -377,7 +432,7 @@ impl World {
     /// slow reader. This is the only way for a message to arrive late or twice, because each connection keeps
     /// the order.
     pub(crate) fn tear(&mut self, conn: ConnId, agent: usize) {
-        if !self.calm && !self.master.torn.contains_key(&conn) && self.rng.chance(80) {
+        if !self.is_calm() && !self.master.torn.contains_key(&conn) && self.rng.chance(80) {
             let late_by = Millis(self.rng.between(1, 20_000));
             self.master.torn.insert(conn, TruncatedConnection { agent, late_by, ended: false });
         }
@@ -398,7 +453,7 @@ impl World {
         message: mesarch_agent_core::MasterMessage,
     ) {
         if let Some(agent) = self.master.torn.get(&conn).map(|torn| torn.agent) {
-            self.late += 1;
+            self.coverage.count(Situation::LateMessage);
             self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, message });
         }
     }
@@ -406,7 +461,7 @@ impl World {
     /// Delivers a late message, unless the leader has already noticed the end of the connection.
     pub(crate) fn arrived_late(&mut self, conn: ConnId, message: ToMaster) {
         if self.master.conns.contains_key(&conn) && self.master.torn.contains_key(&conn) {
-            self.late += 1;
+            self.coverage.count(Situation::LateMessage);
             self.take_up(conn, message);
         }
     }
@@ -455,7 +510,7 @@ impl World {
         let input = match message {
             ToMaster::Hello(hello) => Input::LinkOpened {
                 link,
-                hello: convert::hello(agent, &self.hosts[agent].total, link.serial, *hello),
+                hello: convert::hello(agent, &self.hosts[agent], link.serial, *hello),
             },
             ToMaster::Inventory(inventory) => {
                 let data_uses = self.hosts[agent].data_uses.clone();
@@ -466,7 +521,7 @@ impl World {
                 None => return,
             },
         };
-        self.mind(input);
+        self.step_leader(input);
     }
 
     /// Delivers a message to an agent.
@@ -477,7 +532,7 @@ impl World {
         message: mesarch_agent_core::MasterMessage,
     ) {
         let through = self.master.conns.get(&conn).filter(|end| !end.cut).map(|end| end.agent);
-        match through {
+        match through.or(self.master.closing.get(&conn).copied()) {
             Some(agent) if self.hosts[agent].conn == Some(conn) => {
                 self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, message });
             }
@@ -499,14 +554,14 @@ impl World {
                 mesarch_types::AgentCondition::VictimsStuck,
                 core.is_some_and(|core| core.has_stuck_victims()),
             );
-            self.mind(Input::Pong { link, number, conditions });
+            self.step_leader(Input::Pong { link, number, conditions });
         }
     }
 
     pub(crate) fn leader_end_gone(&mut self, conn: ConnId) {
         if self.master.conns.remove(&conn).is_some() {
             let link = self.link(conn);
-            self.mind(Input::LinkClosed { link });
+            self.step_leader(Input::LinkClosed { link });
         }
     }
 
@@ -622,14 +677,14 @@ impl World {
         };
         let stream = self.master.streams.get(framework);
         if stream.is_some_and(|stream| stream.epoch == *epoch && !stream.cut) {
-            self.mind(input);
+            self.step_leader(input);
         }
     }
 
     pub(crate) fn stream_gone(&mut self, framework: FrameworkId, epoch: Epoch) {
         if self.master.streams.get(&framework).is_some_and(|stream| stream.epoch == epoch) {
             self.master.streams.remove(&framework);
-            self.mind(Input::StreamClosed { framework, epoch });
+            self.step_leader(Input::StreamClosed { framework, epoch });
         }
     }
 }

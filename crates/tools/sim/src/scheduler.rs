@@ -1,5 +1,7 @@
-//! Simulated schedulers. They launch tasks, decline offers, acknowledge updates, lose their streams and
-//! repeat calls.
+//! Simulated schedulers. All subscribe, acknowledge updates and lose their streams in the same way.
+//!
+//! A scheduler with a [`Backlog`] launches its work. One without is *erratic*: it makes random calls, which
+//! may be late, repeated or invalid.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +9,8 @@ use mesarch_state::{
     Command,
     command::{
         AcceptOffers, AcknowledgeOperation, AcknowledgeUpdates, Acknowledgement, DeclineOffers,
-        FrameworkRoles, FrameworkSpec, Launch, Operation, Refuse, Subscribe, ValidatedTask,
+        FrameworkRoles, FrameworkSpec, Launch, Operation, Refuse, RequestKill, Subscribe, Teardown,
+        ValidatedTask,
     },
 };
 use mesarch_types::{
@@ -16,17 +19,20 @@ use mesarch_types::{
 };
 
 use crate::{
+    backlog::Backlog,
     convert,
+    coverage::Situation,
     event::{Call, Event, News, Proposer},
-    sharing::Backlog,
     world::World,
 };
 
 /// The start of the ids of random tasks.
 pub(crate) const TASK_PREFIX: &str = "task-";
 
-#[derive(Default)]
 pub(crate) struct Scheduler {
+    spec: FrameworkSpec,
+    /// True once its user has stopped the scheduler.
+    pub(crate) has_exited: bool,
     pub(crate) id: Option<FrameworkId>,
     pub(crate) stream: Option<(Epoch, StreamId)>,
     /// The last stream, which the scheduler tries to resume.
@@ -52,13 +58,24 @@ pub(crate) struct Scheduler {
 }
 
 impl Scheduler {
-    /// Creates a scheduler that launches this number of tasks.
-    pub(crate) fn wanting(tasks: usize) -> Self {
-        Self { wants: tasks, ..Self::default() }
-    }
-
-    pub(crate) fn with_backlog(backlog: Backlog) -> Self {
-        Self { backlog: Some(backlog), ..Self::default() }
+    pub(crate) fn new(spec: FrameworkSpec, backlog: Option<Backlog>) -> Self {
+        Self {
+            spec,
+            has_exited: false,
+            id: None,
+            stream: None,
+            last: None,
+            wish: None,
+            retry_at: Millis::ZERO,
+            offers: BTreeSet::new(),
+            wants: 4,
+            offers_seen: 0,
+            is_silent: false,
+            has_final_state: BTreeMap::new(),
+            named: 0,
+            spare: BTreeSet::new(),
+            backlog,
+        }
     }
 
     /// Records a task state from an update with or without a uuid.
@@ -81,9 +98,18 @@ impl Scheduler {
 }
 
 impl World {
+    pub(crate) fn start_scheduler(&mut self, new: Scheduler) {
+        let scheduler = self.schedulers.len();
+        self.soon(1, 50, Event::Subscribe { scheduler });
+        if new.backlog.is_none() {
+            self.soon(100, 3000, Event::Improvise { scheduler });
+        }
+        self.schedulers.push(new);
+    }
+
     /// Tries to subscribe until a stream is open.
     pub(crate) fn subscribe(&mut self, number: usize) {
-        if self.schedulers[number].stream.is_some() {
+        if self.schedulers[number].stream.is_some() || self.schedulers[number].has_exited {
             return;
         }
         // Each subscription closes the previous stream, which causes another attempt. With a timer for each,
@@ -103,10 +129,7 @@ impl World {
         let resume = scheduler.last.clone().filter(|_| resumes);
         let command = Subscribe {
             framework: scheduler.id.clone(),
-            spec: match &scheduler.backlog {
-                Some(backlog) => backlog.spec(),
-                None => spec(role_of(number), self.checkpoints(number), self.is_partition_aware()),
-            },
+            spec: scheduler.spec.clone(),
             suppressed: BTreeSet::new(),
             stream,
             resume,
@@ -139,6 +162,13 @@ impl World {
         }
     }
 
+    /// Proposes the command of a call at once. It is lost without a leader.
+    pub(crate) fn submit_call(&mut self, command: Command) {
+        if self.master.leader.is_some() {
+            self.propose(Proposer::Caller, command);
+        }
+    }
+
     pub(crate) fn call(&mut self, number: usize, command: Command) {
         self.soon(1, 60, Event::Call { scheduler: number, call: Call::Command(command) });
     }
@@ -146,6 +176,7 @@ impl World {
     pub(crate) fn deliver_to_scheduler(&mut self, number: usize, epoch: Epoch, news: News) {
         let scheduler = &mut self.schedulers[number];
         match news {
+            _ if scheduler.has_exited => {}
             News::Subscribed { framework, stream, resumed } => {
                 // If there are two subscriptions, the newer one is valid and the scheduler closes the stream
                 // of the older one.
@@ -206,8 +237,8 @@ impl World {
                 self.acknowledge(number, framework, agent, task, uuid);
             }
             News::Operation { operation, uuid } => {
-                self.operations_ended += 1;
-                if self.calm || self.rng.chance(85) {
+                self.coverage.count(Situation::OperationEnded);
+                if !self.forgets(number) {
                     let acknowledge = AcknowledgeOperation { framework, operation, uuid };
                     self.call(number, Command::AcknowledgeOperation(acknowledge));
                 }
@@ -221,6 +252,11 @@ impl World {
         }
     }
 
+    /// Returns true if a scheduler omits an acknowledgement.
+    fn forgets(&mut self, number: usize) -> bool {
+        self.schedulers[number].backlog.is_none() && !self.is_calm() && self.rng.chance(15)
+    }
+
     fn acknowledge(
         &mut self,
         number: usize,
@@ -229,15 +265,45 @@ impl World {
         task: TaskId,
         uuid: UpdateUuid,
     ) {
-        if self.calm || self.rng.chance(85) {
+        if !self.forgets(number) {
             let items = vec![Acknowledgement { framework, agent, task, uuid }];
             self.call(number, Command::AcknowledgeUpdates(AcknowledgeUpdates { items }));
         }
     }
 
+    // Erratic schedulers.
+
+    /// Makes one random call, and schedules the next one.
+    pub(crate) fn improvise(&mut self, number: usize) {
+        if self.is_calm() {
+            return;
+        }
+        self.soon(100, 8000, Event::Improvise { scheduler: number });
+
+        let Some(framework) = self.schedulers[number].id.clone() else { return };
+        let all_roles = FrameworkRoles { framework: framework.clone(), roles: [].into() };
+        match self.rng.between(0, 100) {
+            0..30 => self.kill_any_task(number, framework),
+            30..40 => self.call(number, Command::Suppress(all_roles)),
+            40..60 => self.call(number, Command::Revive(all_roles)),
+            60..97 => self.schedulers[number].wants += 2,
+            97 => self.schedulers[number].is_silent = true,
+            _ => self.call(number, Command::Teardown(Teardown { framework })),
+        }
+    }
+
+    fn kill_any_task(&mut self, number: usize, framework: FrameworkId) {
+        let tasks: Vec<_> = self.master.state.tasks_of(&framework).map(|task| task.spec.id.clone()).collect();
+        let nth = self.rng.index(tasks.len());
+        if let Some(task) = tasks.into_iter().nth(nth) {
+            let kill = RequestKill { framework, task, agent: None, policy: None };
+            self.call(number, Command::RequestKill(kill));
+        }
+    }
+
     fn answer_offer(&mut self, number: usize, framework: FrameworkId, offer: OfferId) {
         let refuse = Refuse { duration: Millis([0, 1000, 5000, 20_000][self.rng.index(4)]) };
-        let idle = self.schedulers[number].is_silent || !self.calm && self.rng.chance(5);
+        let idle = self.schedulers[number].is_silent || !self.is_calm() && self.rng.chance(5);
         let offers = vec![offer];
         if idle {
             return;
@@ -261,7 +327,7 @@ impl World {
     /// Creates operations that add or remove reservations and volumes of the offered resources. Some of them
     /// are invalid.
     fn new_operations(&mut self, number: usize, offer: &OfferId) -> Vec<Operation> {
-        let role = role_of(number);
+        let role = self.schedulers[number].spec.name.clone();
         let offered = self.master.state.offer(offer).map(|offer| offer.resources.without_allocation());
         let reserved = offered.unwrap_or_default().filter(|resource| !resource.reservations.is_empty());
         let volumes = reserved.filter(|resource| resource.is_persistent());
@@ -294,18 +360,6 @@ impl World {
         operations.collect()
     }
 
-    /// Returns true if the framework uses checkpointing. With two of three seeds, some frameworks do not, so
-    /// their tasks end when a link breaks or their agent restarts.
-    fn checkpoints(&self, number: usize) -> bool {
-        self.options.seed.is_multiple_of(3) || number.is_multiple_of(2)
-    }
-
-    /// Returns true if the frameworks have `PARTITION_AWARE`. With one of five seeds, they get TASK_LOST for
-    /// unreachable tasks.
-    fn is_partition_aware(&self) -> bool {
-        self.options.seed % 5 != 1
-    }
-
     /// Creates a task. Half of them reuse the id of an ended task, if there is one.
     fn new_task(&mut self, number: usize) -> Launch {
         let own = self.rng.chance(45);
@@ -317,7 +371,7 @@ impl World {
         let spare = scheduler.spare.iter().nth(nth).cloned().filter(|_| again);
         let id = match spare {
             Some(id) => {
-                self.reused += 1;
+                self.coverage.count(Situation::ReusedTaskId);
                 scheduler.spare.take(&id).unwrap_or(id)
             }
             None => {
@@ -342,10 +396,7 @@ impl World {
     }
 }
 
-fn role_of(number: usize) -> &'static str {
-    ["a", "b", "b/c", "d"][number % 4]
-}
-
+/// Describes a framework that has the name of its role.
 pub(crate) fn spec(role: &str, checkpoint: bool, is_partition_aware: bool) -> FrameworkSpec {
     let partition_aware = is_partition_aware.then_some(FrameworkCapability::PartitionAware);
     FrameworkSpec {

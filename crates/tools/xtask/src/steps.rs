@@ -79,8 +79,8 @@ pub(crate) fn turmoil(first: u64, seeds: u64) -> Result<ExitCode> {
 }
 
 /// Packages whose property tests `cargo xtask laws` runs by default.
-pub(crate) const LAWS: [&str; 5] =
-    ["mesarch-types", "mesarch-allocator", "mesarch-state", "mesarch-leader-core", "mesarch-agent-core"];
+pub(crate) const LAWS: [&str; 4] =
+    ["mesarch-types", "mesarch-allocator", "mesarch-state", "mesarch-agent-core"];
 /// Default number of cases per property in `cargo xtask laws`.
 pub(crate) const LAWS_CASES: u32 = 10_000;
 /// Environment variable with the random seed of all property tests.

@@ -16,8 +16,8 @@ use crate::{dist, linters, mutants, nextest, packages, protobuf, self_test, upgr
 const FUZZ_SECONDS: &str = "15";
 /// Duration of all tests with random input in the part `fuzz`, in minutes.
 const FUZZ_MINUTES_FULL: u64 = 20;
-/// Number of new seeds for the simulator, once with stacks and once without.
-const SIM_SEEDS: &str = "10000";
+/// Number of new seeds for the simulator.
+const SIM_SEEDS: &str = "20000";
 /// Number of new seeds for masters in a simulated network.
 const TURMOIL_SEEDS: u64 = 100;
 
@@ -230,13 +230,8 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
             let long_tests =
                 ["test", "--release", "--package=mesarch-sim", "--test=integration", "--", "--ignored"];
             run.cargo("simulator with fixed seeds", &long_tests)?;
-            let options = ["--quick", "--operators", "--seeds", SIM_SEEDS, "--first", &seed.to_string()];
-            let options = options.map(str::to_owned).to_vec();
-            let with = |workload: &str| [options.clone(), vec![workload.to_owned()]].concat();
+            let options = ["--seeds", SIM_SEEDS, "--first", &seed.to_string()].map(str::to_owned);
             run.step("simulator with new seeds", || steps::sim(&options))?;
-            run.step("simulator with stacks and new seeds", || steps::sim(&with("--stacks")))?;
-            run.step("simulator with edits and new seeds", || steps::sim(&with("--edits")))?;
-            run.step("simulator with sharing and new seeds", || steps::sim(&with("--sharing")))?;
             run.step("simulator with known bugs", steps::sim_with_faults)?;
         }
         Part::Turmoil => {

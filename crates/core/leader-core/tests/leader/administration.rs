@@ -1,150 +1,148 @@
 //! Tests draining, deactivation and maintenance, as carried out by the leader.
 
-use mesarch_leader_core::{CloseReason, Config, Output, ToAgent};
+use mesarch_leader_core::{CloseReason, Input, Output, ToAgent};
 use mesarch_state::{
     Command, Effect,
-    command::{AnswerInverseOffers, DrainAgent, Machines, MarkAgentGone, Refuse, SetSchedule, Window},
+    command::{
+        AnswerInverseOffers, DrainAgent, Machines, MarkAgentGone, Refuse, SetSchedule, Subscribe, Window,
+    },
     model::{DrainState, InverseAnswer, MachineId},
 };
-use mesarch_types::{Millis, TaskState, Unavailability};
+use mesarch_types::{Millis, TaskState, Unavailability, UpdateUuid};
 
 use crate::{
-    cluster::Cluster,
-    players::{Agent, Framework, Players},
+    cluster::{Cluster, subscription},
+    scene::Scene,
 };
 
-/// Creates an agent with one task. The task's framework then declines offers with a filter of `refuse_secs`.
-fn scene(refuse_secs: u64) -> (Cluster, Players) {
-    let mut cluster = Cluster::new(Config::default());
-    let framework = Framework::new("a", 1, Millis::from_secs(refuse_secs));
-    let mut players = Players { agents: vec![Agent::new(1)], frameworks: vec![framework] };
-    players.connect_all(&mut cluster);
-    players.pass(&mut cluster, 2000);
-    assert_eq!(cluster.state.tasks().count(), 1);
-    (cluster, players)
-}
-
-fn agent(players: &Players) -> mesarch_types::AgentId {
-    players.agents[0].id.clone().expect("registered")
-}
-
-fn drain_state(cluster: &Cluster, players: &Players) -> DrainState {
-    let agent = cluster.state.agent(&agent(players)).expect("known");
+fn drain_state(scene: &Scene) -> DrainState {
+    let agent = scene.cluster.state.agent(&scene.agent).expect("known");
     agent.administration.drain.expect("drained").state
+}
+
+/// Replaces the leader. The agent returns, and the framework resumes its stream. Returns the agent's
+/// messages.
+fn fail_over(scene: &mut Scene) -> Vec<ToAgent> {
+    scene.cluster.fail_over();
+    let messages = scene.attach(scene.hello());
+
+    let framework = scene.cluster.state.framework(&scene.framework).expect("known");
+    let resume = framework.stream().map(|(id, _)| id.clone());
+    let framework = Some(scene.framework.clone());
+    scene.cluster.subscribe(Subscribe {
+        framework,
+        resume,
+        stream: "another".into(),
+        ..subscription("eng", 600)
+    });
+    messages
 }
 
 #[test]
 fn a_drain_survives_a_failover() {
-    let (mut cluster, mut players) = scene(5);
-    let drain = DrainAgent { agent: agent(&players), max_grace_ns: None, mark_gone: false, deadline: None };
-    cluster.command(Command::DrainAgent(drain));
-    // The leader dies before any of this has reached the agent.
-    players.fail_over(&mut cluster);
-    assert_eq!(drain_state(&cluster, &players), DrainState::Draining);
-    players.connect_all(&mut cluster);
-    players.pass(&mut cluster, 2000);
-    assert_eq!(drain_state(&cluster, &players), DrainState::Drained);
-    assert_eq!(cluster.state.tasks().count(), 0);
-    let framework = players.frameworks[0].id.clone().expect("subscribed");
-    let ended = &cluster.state.framework(&framework).expect("known").completed[0];
-    assert_eq!(ended.state, TaskState::Killed);
-    players.frameworks[0].offers_seen = 0;
-    players.pass(&mut cluster, 20_000);
-    assert_eq!(players.frameworks[0].offers_seen, 0, "a drained agent is not offered");
+    let mut scene = Scene::new();
+    let drain =
+        DrainAgent { agent: scene.agent.clone(), max_grace_ns: None, mark_gone: false, deadline: None };
+    scene.cluster.command(Command::DrainAgent(drain));
+
+    // The leader dies before the kill has reached the agent.
+    let messages = fail_over(&mut scene);
+    assert!(messages.iter().any(|message| matches!(message, ToAgent::Effect(Effect::KillTask { .. }))));
+    assert_eq!(drain_state(&scene), DrainState::Draining);
+
+    scene.update(TaskState::Killed, UpdateUuid([2; 16]));
+    scene.acknowledge(UpdateUuid([2; 16]));
+    scene.cluster.pass(2000);
+    assert_eq!(drain_state(&scene), DrainState::Drained);
+    assert_eq!(scene.cluster.state.offers().count(), 0, "a drained agent is not offered");
 }
 
 #[test]
 fn a_gone_agent_is_shut_down_now_or_when_it_returns() {
-    for connected in [true, false] {
-        let (mut cluster, mut players) = scene(5);
-        let id = agent(&players);
-        let link = players.agents[0].link.expect("connected");
-        if !connected {
-            players.agents[0].disconnect(&mut cluster);
+    for is_connected in [true, false] {
+        let mut scene = Scene::new();
+        if !is_connected {
+            scene.cluster.input(Input::LinkClosed { link: scene.link });
         }
-        cluster.take_outputs();
-        cluster.command(Command::MarkAgentGone(MarkAgentGone { agent: id.clone() }));
-        let mut link = link;
-        if !connected {
-            players.agents[0].connect(&mut cluster);
-            link = players.agents[0].link.expect("connected");
-        }
-        let for_agent = |output: &Output| match output {
-            Output::Send { link: to, message } => *to == link && !matches!(message, ToAgent::Ping { .. }),
-            Output::CloseLink { link: to, .. } => *to == link,
-            _ => false,
-        };
-        let told: Vec<_> = cluster.take_outputs().into_iter().filter(for_agent).collect();
-        let reason = CloseReason::Gone;
-        let message = ToAgent::Shutdown { reason: reason.clone() };
-        assert_eq!(told, [Output::Send { link, message }, Output::CloseLink { link, reason }]);
-        assert!(cluster.state.agent(&id).is_none());
+        scene.cluster.command(Command::MarkAgentGone(MarkAgentGone { agent: scene.agent.clone() }));
+
+        let messages = if is_connected { scene.said() } else { scene.attach(scene.hello()) };
+        assert_eq!(messages, [ToAgent::Shutdown { reason: CloseReason::Gone }]);
+        assert!(scene.cluster.state.agent(&scene.agent).is_none());
     }
 }
 
-fn schedule(start_ns: i64) -> Command {
-    let machines = vec![MachineId { hostname: "h1".into(), ip: "".into() }];
-    let unavailability = Unavailability { start_ns, duration_ns: None };
-    Command::SetSchedule(SetSchedule { windows: vec![Window { machines, unavailability }] })
+fn machines() -> Vec<MachineId> {
+    vec![MachineId { hostname: "h1".into(), ip: "".into() }]
+}
+
+fn schedule() -> Command {
+    let unavailability = Unavailability { start_ns: 1, duration_ns: None };
+    Command::SetSchedule(SetSchedule { windows: vec![Window { machines: machines(), unavailability }] })
+}
+
+fn inverse_offers_proposed(cluster: &Cluster) -> usize {
+    cluster.proposed.iter().filter(|command| matches!(command, Command::IssueInverseOffers(_))).count()
+}
+
+fn answer_inverse_offer(scene: &mut Scene, accepted: bool, refuse_seconds: u64) {
+    let offer = scene.cluster.state.inverse_offer(&scene.framework, &scene.agent).expect("asked");
+    let answer = AnswerInverseOffers {
+        framework: scene.framework.clone(),
+        offers: vec![offer.id.clone()],
+        accepted,
+        refuse: Refuse { duration: Millis::from_secs(refuse_seconds) },
+    };
+    scene.cluster.command(Command::AnswerInverseOffers(answer));
 }
 
 #[test]
 fn inverse_offers_are_repeated_after_a_decline() {
-    let (mut cluster, mut players) = scene(5);
-    cluster.command(schedule(1));
-    let asked = |cluster: &Cluster| {
-        let issued = cluster.proposed.iter();
-        issued.filter(|command| matches!(command, Command::IssueInverseOffers(_))).count()
-    };
-    players.pass(&mut cluster, 1000);
-    assert_eq!((asked(&cluster), cluster.state.inverse_answers().count()), (1, 1));
-    players.pass(&mut cluster, 3000);
-    assert_eq!(asked(&cluster), 1, "it does not want to be asked so soon");
-    players.pass(&mut cluster, 4000);
-    assert_eq!(asked(&cluster), 2);
-    cluster.command(Command::SetSchedule(SetSchedule { windows: Vec::new() }));
-    players.pass(&mut cluster, 10_000);
-    assert_eq!(asked(&cluster), 2, "nobody has to leave");
+    let mut scene = Scene::new();
+    scene.cluster.command(schedule());
+    scene.cluster.pass(100);
+    answer_inverse_offer(&mut scene, false, 2);
+
+    scene.cluster.pass(1500);
+    assert_eq!(inverse_offers_proposed(&scene.cluster), 1, "it does not want to be asked so soon");
+    scene.cluster.pass(1000);
+    assert_eq!(inverse_offers_proposed(&scene.cluster), 2);
+
+    answer_inverse_offer(&mut scene, false, 0);
+    scene.cluster.command(Command::SetSchedule(SetSchedule { windows: Vec::new() }));
+    let before = inverse_offers_proposed(&scene.cluster);
+    scene.cluster.pass(10_000);
+    assert_eq!(inverse_offers_proposed(&scene.cluster), before, "nobody has to leave");
 }
 
 /// The allocator wants the lost inverse offer again at once. The pause keeps the leader from filling the log.
 #[test]
 fn a_lost_inverse_offer_is_retried_after_a_second() {
-    let (mut cluster, _) = scene(5);
-    let proposed = |cluster: &Cluster| {
-        cluster.proposed.iter().filter(|one| matches!(one, Command::IssueInverseOffers(_))).count()
-    };
-    cluster.command_unsettled(schedule(1));
+    let mut cluster = Scene::new().cluster;
+    cluster.command_unsettled(schedule());
     cluster.lose = 1;
     cluster.pass(0);
-    assert_eq!((proposed(&cluster), cluster.lose), (1, 0), "the first proposal is lost");
+    assert_eq!((inverse_offers_proposed(&cluster), cluster.lose), (1, 0), "the first proposal is lost");
+
     cluster.pass(999);
-    assert_eq!(proposed(&cluster), 1);
+    assert_eq!(inverse_offers_proposed(&cluster), 1);
     cluster.pass(1);
-    assert_eq!((proposed(&cluster), cluster.state.inverse_offers().count()), (2, 1));
+    assert_eq!((inverse_offers_proposed(&cluster), cluster.state.inverse_offers().count()), (2, 1));
 }
 
 #[test]
 fn unanswered_inverse_offers_are_sent_by_the_next_leader() {
-    let (mut cluster, mut players) = scene(5);
-    cluster.command(schedule(1));
-    cluster.pass(1000);
-    assert_eq!(cluster.state.inverse_offers().count(), 1);
-    players.fail_over(&mut cluster);
-    let framework = players.frameworks[0].id.clone().expect("subscribed");
-    let resumed = crate::cluster::subscription("a", 100_000);
-    let stream = cluster.state.framework(&framework).expect("known").stream().map(|(id, _)| id.clone());
-    cluster.subscribe(mesarch_state::command::Subscribe {
-        framework: Some(framework.clone()),
-        resume: stream,
-        stream: "another".into(),
-        ..resumed
-    });
-    let sent = Output::Perform(Effect::SendInverseOffer { framework, agent: agent(&players) });
-    assert!(cluster.outputs.contains(&sent));
-    cluster.pass(10_000);
-    let issued = cluster.proposed.iter().filter(|one| matches!(one, Command::IssueInverseOffers(_)));
-    assert_eq!(issued.count(), 1, "it is outstanding");
+    let mut scene = Scene::new();
+    scene.cluster.command(schedule());
+    scene.cluster.pass(1000);
+    assert_eq!(scene.cluster.state.inverse_offers().count(), 1);
+
+    fail_over(&mut scene);
+    let sent = Effect::SendInverseOffer { framework: scene.framework.clone(), agent: scene.agent.clone() };
+    assert!(scene.cluster.outputs.contains(&Output::Perform(sent)));
+
+    scene.cluster.pass(10_000);
+    assert_eq!(inverse_offers_proposed(&scene.cluster), 1, "it is outstanding");
 }
 
 #[test]
@@ -153,46 +151,33 @@ fn answers_to_inverse_offers_survive_a_failover() {
         cluster.state.inverse_answers().map(|(_, _, answer)| *answer).collect()
     };
     for accepted in [true, false] {
-        let (mut cluster, mut players) = scene(5);
-        cluster.command(schedule(1));
-        cluster.pass(1000);
-        let framework = players.frameworks[0].id.clone().expect("subscribed");
-        let asked = cluster.state.inverse_offer(&framework, &agent(&players)).expect("asked");
-        let offers = vec![asked.id.clone()];
-        let refuse = Refuse { duration: Millis::from_secs(60) };
-        let answer = AnswerInverseOffers { framework, offers, accepted, refuse };
-        cluster.command(Command::AnswerInverseOffers(answer));
-        let given = answers(&cluster);
+        let mut scene = Scene::new();
+        scene.cluster.command(schedule());
+        scene.cluster.pass(1000);
+        answer_inverse_offer(&mut scene, accepted, 60);
+        let given = answers(&scene.cluster);
         assert_eq!(given.iter().map(|answer| answer.accepted).collect::<Vec<_>>(), [accepted]);
-        players.fail_over(&mut cluster);
-        players.agents[0].connect(&mut cluster);
-        players.deliver(&mut cluster);
-        // The framework is back, and does not answer again.
-        players.frameworks[0].connect(&mut cluster);
-        cluster.pass(2000);
-        assert_eq!(answers(&cluster), given);
+
+        fail_over(&mut scene);
+        scene.cluster.pass(2000);
+        assert_eq!(answers(&scene.cluster), given);
     }
 }
 
 #[test]
 fn agents_of_a_down_machine_are_rejected_until_it_is_up() {
-    let (mut cluster, mut players) = scene(5);
-    let id = agent(&players);
-    cluster.command(schedule(1));
-    let machines = || Machines { machines: vec![MachineId { hostname: "h1".into(), ip: "".into() }] };
-    cluster.command(Command::StartMaintenance(machines()));
-    let reason = CloseReason::MachineDown;
-    let told = |cluster: &Cluster| {
-        let shutdown = |output: &Output| matches!(output, Output::Send { message: ToAgent::Shutdown { reason: told }, .. } if *told == reason);
-        cluster.outputs.iter().any(shutdown)
-    };
-    players.deliver(&mut cluster);
-    players.agents[0].connect(&mut cluster);
-    assert!(told(&cluster));
-    players.deliver(&mut cluster);
-    assert!(cluster.state.agent(&id).is_none());
-    cluster.command(Command::StopMaintenance(machines()));
-    players.connect_all(&mut cluster);
-    let state = &cluster.state;
-    assert!(state.agent(&id).is_some_and(|agent| state.is_attached(agent)), "with the id that it had");
+    let mut scene = Scene::new();
+    scene.cluster.command(schedule());
+    scene.cluster.command(Command::StartMaintenance(Machines { machines: machines() }));
+    assert_eq!(scene.attach(scene.hello()), [ToAgent::Shutdown { reason: CloseReason::MachineDown }]);
+    assert!(scene.cluster.state.agent(&scene.agent).is_none());
+
+    scene.cluster.command(Command::StopMaintenance(Machines { machines: machines() }));
+    assert_eq!(scene.attach(scene.hello()), [ToAgent::InventoryRequest]);
+    scene.cluster.input(Input::LinkInventory { link: scene.link, inventory: Default::default() });
+    let state = &scene.cluster.state;
+    assert!(
+        state.agent(&scene.agent).is_some_and(|agent| state.is_attached(agent)),
+        "with the id that it had"
+    );
 }

@@ -10,6 +10,5 @@ mod frameworks;
 mod offer_expiry;
 mod outages;
 mod planning;
-mod players;
-mod properties;
 mod removal;
+mod scene;

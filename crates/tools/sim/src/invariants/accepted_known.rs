@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_state::State;
+use mesarch_state::{State, model::COMPLETED_TASKS_MAX};
 use mesarch_types::{FrameworkId, TaskId};
 
 use super::Violation;
@@ -22,17 +22,14 @@ impl Accepted {
         self.tasks.iter().filter(move |(owner, _)| owner == framework).map(|(_, task)| task)
     }
 
-    pub(crate) fn count(&self) -> usize {
-        self.tasks.len()
-    }
-
     pub(crate) fn check(&self, state: &State) -> Result<(), Violation> {
         let unknown = |(framework, task): &&(FrameworkId, TaskId)| {
             let Some(owner) = state.framework(framework) else {
                 return state.removed_framework(framework).is_none();
             };
             let live = owner.tasks.contains(task) || owner.unreachable.contains_key(task);
-            !live && !owner.completed.iter().any(|past| past.spec.id == *task)
+            let has_dropped_some = owner.completed.len() == COMPLETED_TASKS_MAX;
+            !live && !has_dropped_some && !owner.completed.iter().any(|past| past.spec.id == *task)
         };
         match self.tasks.iter().find(unknown) {
             Some((framework, task)) => Err(Violation::new(

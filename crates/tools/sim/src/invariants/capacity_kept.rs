@@ -1,20 +1,34 @@
 //! Invariant at each start: the tasks and executors that run on a host fit into its resources.
 //!
-//! The check reads only the simulated host, and neither the masters' nor the agent's accounting.
+//! The check reads the simulated host, and neither the masters' nor the agent's accounting. As in Mesos, the
+//! masters do not wait for the tasks of a removed framework or agent to stop, nor for those without
+//! checkpointing.
 
+use mesarch_state::State;
 use mesarch_types::{Reservations, Resource, Resources};
 
 use super::Violation;
-use crate::{host::Host, sharing::Sharing};
+use crate::{host::Host, process::StartedTask};
 
-pub(crate) fn check(sharing: &Sharing, agent: usize, host: &Host) -> Result<(), Violation> {
+pub(crate) fn check(
+    state: &State,
+    agent: usize,
+    host: &Host,
+    history: &[StartedTask],
+) -> Result<(), Violation> {
     let mut users = Vec::new();
-    for task in sharing.tasks.iter().filter(|task| task.agent == agent && task.is_running()) {
-        users.push((task.id.as_str(), physical(&task.resources)));
-    }
-    for work in host.processes.keys().filter_map(|run| sharing.by_framework.get(&run.framework)) {
-        if work.has_executor {
-            users.push((work.name, work.executor_resources()));
+    for (run, process) in &host.processes {
+        if !state.framework(&run.framework).is_some_and(|framework| framework.spec.checkpoint) {
+            continue;
+        }
+
+        if process.live_tasks().any(|(_, position)| host.is_abandoned(&history[position])) {
+            continue;
+        }
+
+        users.push((run.executor.as_str(), physical(&process.resources)));
+        for (task, position) in process.live_tasks() {
+            users.push((task.as_str(), physical(&history[position].resources)));
         }
     }
 

@@ -11,31 +11,40 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_state::{
     Command, Outcome, State,
-    command::{ServiceAction, StepStack},
-    model::stack::Stack,
+    command::{ServiceAction, StackChange, StepStack},
+    model::{Task, stack::Stack},
 };
-use mesarch_types::{TaskId, TaskState, data::VolumeId};
+use mesarch_types::{Role, TaskId, TaskState, data::VolumeId};
 
-use super::{
-    Violation,
-    stack_rules::{require, slot_of},
-};
+use super::{Violation, require};
 use crate::{
-    convert::Program,
+    convert::{Program, SlotName},
     data::Content,
     host::Host,
-    stack_file::{Definition, Mount, Mounts, StackFile, WIKI, writes, written},
+    scenario::{Mount, Mounts, writes, written},
 };
 
-#[derive(Debug, Default)]
+/// The services of a stack by name.
+type StackFile = BTreeMap<String, Definition>;
+
+#[derive(Clone, Debug)]
+struct Definition {
+    replicas: u32,
+    mounts: Mounts,
+}
+
+/// The history of one stack. Data has the name of its source.
+#[derive(Debug)]
 pub(crate) struct Consents {
+    stack: String,
+    pub(crate) role: Role,
     /// The accepted requests and automatic rollbacks, also those that a restore has undone.
     history: Vec<Edit>,
     launches: BTreeMap<TaskId, Launch>,
     /// The newest instance that has started in each slot.
-    newest: BTreeMap<(String, usize), TaskId>,
+    newest: BTreeMap<(String, u32), TaskId>,
     /// The first running writer of each existing volume.
-    creators: BTreeMap<VolumeId, TaskId>,
+    creators: BTreeMap<String, TaskId>,
     /// The newest instances at the last restore.
     before_restore: BTreeSet<TaskId>,
     pub(super) logged: Logged,
@@ -44,9 +53,9 @@ pub(crate) struct Consents {
 /// The facts that follow from the masters' log. A restore returns to those of its backup.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Logged {
-    existing: BTreeSet<VolumeId>,
+    existing: BTreeSet<String>,
     /// The data that may have several writers.
-    shared: BTreeSet<VolumeId>,
+    shared: BTreeSet<String>,
     /// The instances that the masters have launched, or have chosen to replace.
     instances: BTreeSet<TaskId>,
     /// The last instances before a restore whose agents have attached since. They may have ended.
@@ -58,7 +67,7 @@ struct Edit {
     /// The services that should run after the edit.
     target: StackFile,
     /// The existing data that the edit has not named.
-    protected: BTreeSet<VolumeId>,
+    protected: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -69,7 +78,7 @@ struct Launch {
     edits: usize,
     mounts: Mounts,
     /// The data that could have several writers at the launch.
-    shared: BTreeSet<VolumeId>,
+    shared: BTreeSet<String>,
     /// [`Logged::reported`] at the launch.
     reported: BTreeSet<TaskId>,
 }
@@ -79,11 +88,9 @@ impl Edit {
         self.target.get(service).is_some_and(|definition| definition.mounts.get(path) == Some(mount))
     }
 
-    fn wants_writer(&self, task: &TaskId, volume: &VolumeId) -> bool {
-        let (service, number) = slot_of(task);
-        self.target
-            .get(service)
-            .is_some_and(|own| number <= own.replicas as usize && writes(&own.mounts, volume))
+    fn wants_writer(&self, task: &TaskId, volume: &str) -> bool {
+        let SlotName { service, number, .. } = SlotName::of_instance(task);
+        self.target.get(service).is_some_and(|own| number <= own.replicas && writes(&own.mounts, volume))
     }
 }
 
@@ -91,12 +98,17 @@ fn target_of(stack: &Stack) -> StackFile {
     let staying = stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name));
     let definitions = staying.filter_map(|(name, service)| {
         let spec = stack.spec(name, service.next.or(service.revision)?)?;
-        Some((name.clone(), Definition { replicas: service.replicas, ..Definition::of(spec) }))
+        let mounts = Program::of(&spec.template.task)?.mounts;
+        Some((name.clone(), Definition { replicas: service.replicas, mounts }))
     });
     definitions.collect()
 }
 
-fn has_several_writers(file: &StackFile, volume: &VolumeId) -> bool {
+fn tasks_of<'a>(state: &'a State, stack: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
+    state.stack(stack).into_iter().flat_map(|stack| state.tasks_of(&stack.framework))
+}
+
+fn has_several_writers(file: &StackFile, volume: &str) -> bool {
     let writers = file.values().filter(|definition| writes(&definition.mounts, volume));
     writers.map(|definition| definition.replicas).sum::<u32>() > 1
 }
@@ -107,20 +119,47 @@ fn has_source_at(mounts: &Mounts, path: &str, mount: &Mount) -> bool {
 
 // The history.
 impl Consents {
+    pub(super) fn new(stack: &Stack) -> Self {
+        Self {
+            stack: stack.name.to_string(),
+            role: stack.role.clone(),
+            history: Vec::new(),
+            launches: BTreeMap::new(),
+            newest: BTreeMap::new(),
+            creators: BTreeMap::new(),
+            before_restore: BTreeSet::new(),
+            logged: Logged::default(),
+        }
+    }
+
     /// Follows a command. `state` is the state after it.
-    pub(crate) fn applied(&mut self, state: &State, hosts: &[Host], command: &Command, outcome: &Outcome) {
+    pub(super) fn applied(&mut self, state: &State, hosts: &[Host], command: &Command, outcome: &Outcome) {
+        // Most commands concern only offers.
+        if matches!(command, Command::IssueOffers(_) | Command::DeclineOffers(_)) {
+            return;
+        }
+
         if let (Command::AttachAgent(attach), Outcome::AgentAttached { .. }) = (command, outcome) {
             let uses = attach.inventory.iter().flat_map(|inventory| &inventory.data_uses);
             let tasks = uses.map(|used| TaskId::from(used.task.clone()));
             self.logged.reported.extend(tasks.filter(|task| self.before_restore.contains(task)));
         }
 
-        let Some(stack) = state.stack(WIKI) else { return };
+        let Some(stack) = state.stack(&self.stack) else { return };
         match (command, outcome) {
-            (Command::ChangeStack(request), Outcome::StackChanged(_)) if !stack.is_removing => {
+            (Command::ChangeStack(request), Outcome::StackChanged(_))
+                if request.stack == self.stack && !stack.is_removing =>
+            {
+                if let StackChange::AssignVolume(id, _) = &request.change {
+                    self.creators.retain(|source, _| VolumeId::of_source(&request.stack, source) != *id);
+                }
                 self.requested(state, target_of(stack), &request.allow);
             }
-            (Command::StepStack(step), Outcome::Done) => {
+            // The operator gives up the data that a restored backup does not know.
+            (Command::MarkAgentGone(_), Outcome::Done) => {
+                self.creators.retain(|source, _| self.logged.existing.contains(source));
+            }
+            (Command::StepStack(step), Outcome::Done) if step.stack == self.stack => {
                 self.stepped(state, stack, step);
             }
             _ => {}
@@ -130,27 +169,28 @@ impl Consents {
             self.end_sharing(state, hosts);
         }
 
-        for task in state.tasks().filter(|task| task.state == TaskState::Running) {
+        for task in tasks_of(state, &self.stack).filter(|task| task.state == TaskState::Running) {
             for volume in written(&self.launches[&task.spec.id].mounts) {
                 if self.logged.instances.contains(&task.spec.id) {
                     self.logged.existing.insert(volume.clone());
                 }
-                self.creators.entry(volume).or_insert_with(|| task.spec.id.clone());
+                self.creators.entry(volume.clone()).or_insert_with(|| task.spec.id.clone());
             }
         }
     }
 
     fn requested(&mut self, state: &State, target: StackFile, allow: &BTreeSet<String>) {
         let mut existing = self.logged.existing.clone();
-        for task in state.tasks().filter(|task| task.state == TaskState::Running) {
-            existing.extend(written(&self.launches[&task.spec.id].mounts));
+        for task in tasks_of(state, &self.stack).filter(|task| task.state == TaskState::Running) {
+            existing.extend(written(&self.launches[&task.spec.id].mounts).cloned());
         }
 
-        let is_named = |volume: &VolumeId| allow.contains(&format!("data:{volume}"));
+        let is_named =
+            |volume: &str| allow.contains(&format!("data:{}", VolumeId::of_source(&self.stack, volume)));
         for volume in target.values().flat_map(|definition| written(&definition.mounts)) {
-            let may_share = is_named(&volume) || !existing.contains(&volume);
-            if may_share && has_several_writers(&target, &volume) {
-                self.logged.shared.insert(volume);
+            let may_share = is_named(volume) || !existing.contains(volume);
+            if may_share && has_several_writers(&target, volume) {
+                self.logged.shared.insert(volume.clone());
             }
         }
 
@@ -161,8 +201,10 @@ impl Consents {
     /// Ends the consent to several writers once the definitions have only one, and all others have ended.
     fn end_sharing(&mut self, state: &State, hosts: &[Host]) {
         let Some(edit) = self.history.last() else { return };
-        let launched = state.tasks().filter(|task| !task.state.is_terminal()).map(|task| &task.spec.id);
+        let launched =
+            tasks_of(state, &self.stack).filter(|task| !task.state.is_terminal()).map(|task| &task.spec.id);
         let running = hosts.iter().flat_map(Host::instances).map(|(task, _)| task);
+        let running = running.filter(|task| self.launches.contains_key(*task));
         let live: BTreeSet<_> = launched.chain(running).collect();
 
         self.logged.shared.retain(|volume| {
@@ -180,7 +222,7 @@ impl Consents {
             }
         }
 
-        for task in state.tasks() {
+        for task in tasks_of(state, &self.stack) {
             let id = &task.spec.id;
             let is_drained =
                 state.agent(&task.agent).is_some_and(|agent| agent.administration.drain.is_some());
@@ -191,7 +233,7 @@ impl Consents {
                 let launch = Launch {
                     position: self.launches.len(),
                     edits: self.history.len(),
-                    mounts: Program::of(&task.spec.info).expect("only the stack has tasks").mounts,
+                    mounts: Program::of(&task.spec.info).expect("an instance has a command").mounts,
                     shared: self.logged.shared.clone(),
                     reported: self.logged.reported.clone(),
                 };
@@ -210,9 +252,9 @@ impl Consents {
         let mut gained = earlier.mounts;
         gained.retain(|path, mount| mount.is_writable && !has_source_at(&failed.mounts, path, mount));
         let mut protected: BTreeSet<_> = self.creators.keys().cloned().collect();
-        for volume in failed.mounts.values().map(Mount::id) {
+        for volume in failed.mounts.values().map(|mount| &mount.source) {
             if written(&gained).all(|other| other == volume) {
-                protected.remove(&volume);
+                protected.remove(volume);
             }
         }
         self.history.push(Edit { target, protected });
@@ -226,7 +268,7 @@ impl Consents {
         let known = self.newest.values().filter(|task| lost.instances.contains(*task));
         self.before_restore = known.cloned().collect();
 
-        let target = state.stack(WIKI).map(|stack| target_of(stack)).unwrap_or_default();
+        let target = state.stack(&self.stack).map(|stack| target_of(stack)).unwrap_or_default();
         self.requested(state, target, &BTreeSet::new());
     }
 }
@@ -243,7 +285,7 @@ impl Consents {
     ) -> Result<(), Violation> {
         let launch = &self.launches[task];
         let history = &self.history[..launch.edits];
-        let (service, number) = slot_of(task);
+        let SlotName { service, number, .. } = SlotName::of_instance(task);
         let slot = (service.to_owned(), number);
 
         let predecessors = self.newest.extract_if(.., |other, newest| {
@@ -256,7 +298,12 @@ impl Consents {
             let is_known = is_running || launch.reported.contains(&predecessor);
             let is_awaited = is_known && written(mounts).next().is_some();
             if is_awaited || self.logged.instances.contains(&predecessor) {
-                let lost = lost_mount(history, slot_of(&predecessor).0, &self.launches[&predecessor], mounts);
+                let lost = lost_mount(
+                    history,
+                    SlotName::of_instance(&predecessor).service,
+                    &self.launches[&predecessor],
+                    mounts,
+                );
                 require(
                     lost.is_none(),
                     "a service loses data only with consent",
@@ -274,7 +321,7 @@ impl Consents {
     pub(crate) fn check_writer(
         &self,
         task: &TaskId,
-        volume: &VolumeId,
+        volume: &str,
         found: &Content,
         writers: &[TaskId],
     ) -> Result<(), Violation> {
@@ -286,9 +333,13 @@ impl Consents {
         )?;
 
         // Instances may start in another order than that of their launches.
-        let newest = writers.iter().map(|writer| &self.launches[writer]).max_by_key(|launch| launch.position);
+        let newest = writers
+            .iter()
+            .filter_map(|writer| self.launches.get(writer))
+            .max_by_key(|launch| launch.position);
+        let may_share = newest.is_some_and(|launch| launch.shared.contains(volume));
         require(
-            writers.len() == 1 || newest.is_some_and(|launch| launch.shared.contains(volume)),
+            writers.len() == 1 || may_share,
             "data gets a second writer only with consent",
             (task, volume, writers),
         )
@@ -325,7 +376,7 @@ fn is_released(edits: &[Edit], service: &str, path: &str, mount: &Mount) -> bool
         let mut remaining = edit.target.values().flat_map(|definition| definition.mounts.values());
         let is_handed_over = !edit.target.contains_key(service)
             && remaining.any(|other| other == mount || (was_reader && *other == read_only));
-        if is_handed_over || !(edit.has(service, path, mount) || edit.protected.contains(&mount.id())) {
+        if is_handed_over || !(edit.has(service, path, mount) || edit.protected.contains(&mount.source)) {
             return true;
         }
         was_reader = edit.has(service, path, &read_only);

@@ -13,7 +13,7 @@ fn check_host(world: &World, number: usize) -> Result<(), Violation> {
     let Some(core) = &world.hosts[number].core else {
         return Ok(());
     };
-    let Some(id) = core.id() else { return Ok(()) };
+    let Some(id) = world.connected_agent(&world.hosts[number]) else { return Ok(()) };
     let own = core.durable().runs.iter().filter(|(_, run)| !run.spec.command);
     let running: BTreeSet<_> = own.map(|(key, _)| (&key.framework, &key.executor)).collect();
     let state = &world.master.state;

@@ -1,14 +1,20 @@
 //! Invariant: one command launches all tasks of a gang.
 
-use mesarch_state::{Command, Outcome};
+use std::collections::BTreeMap;
+
+use mesarch_state::{State, command::StepStack};
+use mesarch_types::FrameworkId;
 
 use super::Violation;
-use crate::sharing::Sharing;
+use crate::scenario::Work;
 
-pub(crate) fn check(sharing: &Sharing, command: &Command, outcome: &Outcome) -> Result<(), Violation> {
-    let (Command::StepStack(step), Outcome::Done) = (command, outcome) else { return Ok(()) };
-    let gang = sharing.submitted.iter().find(|work| work.is_gang && work.name == step.stack);
-    let Some(gang) = gang else { return Ok(()) };
+pub(crate) fn check(
+    state: &State,
+    works: &BTreeMap<FrameworkId, Work>,
+    step: &StepStack,
+) -> Result<(), Violation> {
+    let work = state.stack(&step.stack).and_then(|stack| works.get(&stack.framework));
+    let Some(gang) = work.filter(|work| work.is_gang) else { return Ok(()) };
 
     let launched = step.launches.len();
     if launched == 0 || launched == gang.tasks as usize {

@@ -1,4 +1,4 @@
-//! Invariant after the faults: all pending work has been completed.
+//! Invariant after the repair: all pending work has been completed.
 
 use mesarch_state::{Effect, model::OutboxItem, open_work};
 
@@ -11,8 +11,11 @@ pub(crate) fn check(world: &World) -> Result<(), Violation> {
     if let Some(agent) = state.agents().find(|agent| !state.is_attached(agent)) {
         return fail(format!("agent {} is not attached", agent.id));
     }
-    if state.counts().agents != world.hosts.len() {
-        return fail(format!("{} of {} agents are known", state.counts().agents, world.hosts.len()));
+    for (number, host) in world.hosts.iter().enumerate().filter(|(_, host)| host.exists()) {
+        let is_gone = host.id.as_ref().is_some_and(|id| state.gone_agent(id).is_some());
+        if !is_gone && !host.is_lost() && world.connected_agent(host).is_none() {
+            return fail(format!("host-{number} is not connected"));
+        }
     }
     let pending = open_work(state).into_iter().find(|effect| !never_ends(world, effect));
     if let Some(effect) = pending {
@@ -39,6 +42,10 @@ fn never_ends(world: &World, effect: &Effect) -> bool {
 fn check_scheduler(world: &World, number: usize) -> Result<(), Violation> {
     let fail = |what: String| Err(Violation::new("all guarantees hold after the faults end", what));
     let scheduler = &world.schedulers[number];
+    if scheduler.has_exited {
+        return Ok(());
+    }
+
     let (Some(framework), Some(_)) = (&scheduler.id, &scheduler.stream) else {
         return fail(format!("scheduler {number} is not subscribed"));
     };

@@ -8,29 +8,32 @@ use std::collections::BTreeMap;
 
 use mesarch_state::{
     Command, Outcome, State,
-    command::ServiceAction,
-    model::{Agent, Task, stack::StopReason},
+    command::{ServiceAction, StepStack},
+    model::{
+        Agent,
+        stack::{Stack, StopReason},
+    },
 };
 use mesarch_types::{AgentId, CommandStamp, Quantities, TaskId, TaskState};
 
-use super::{
-    Violation,
-    stack_rules::{policy, require, slot_of},
+use super::{Violation, require};
+use crate::{
+    convert::{Program, SlotName},
+    data::is_shared,
+    stacks::has_services,
 };
-use crate::stacks::{Data, SHOP};
 
-/// The name of a service, and the number of a slot.
-type SlotKey = (String, usize);
-
-/// The places of the slots, each from its newest launch.
+/// The places of the slots, each from its newest launch, by the name of the slot.
 #[derive(Debug, Default)]
-pub(super) struct Places(BTreeMap<SlotKey, Place>);
+pub(super) struct Places(BTreeMap<String, Place>);
 
 #[derive(Debug)]
 struct Place {
     task: TaskId,
     agent: AgentId,
     resources: Quantities,
+    mounts: Vec<String>,
+    uses_local_data: bool,
     /// True if the masters know that the instance has run with local data. The place then outlasts any
     /// absence of the agent.
     has_local_data: bool,
@@ -38,30 +41,52 @@ struct Place {
     is_vacant: bool,
 }
 
-fn key_of(task: &TaskId) -> SlotKey {
-    let (service, number) = slot_of(task);
-    (service.to_owned(), number)
+fn key_of(task: &TaskId) -> String {
+    SlotName::of_instance(task).to_string()
 }
 
 impl Places {
-    /// Follows the launches, stops and moves of a step.
-    pub(super) fn applied(&mut self, state: &State, at: CommandStamp, command: &Command, outcome: &Outcome) {
-        let (Command::StepStack(step), Outcome::Done) = (command, outcome) else { return };
-        if step.stack != SHOP {
-            return;
+    /// Checks a command. `state` is the state after it.
+    pub(super) fn applied(
+        &mut self,
+        state: &State,
+        at: CommandStamp,
+        command: &Command,
+        outcome: &Outcome,
+    ) -> Result<(), Violation> {
+        if let (Command::StepStack(step), Outcome::Done) = (command, outcome)
+            && let Some(stack) = state.stack(&step.stack).filter(|stack| has_services(stack))
+        {
+            self.follow_launches(state, stack, at);
+            self.follow_moves(step);
         }
-        let framework = SHOP.into();
-        for task in state.tasks_of(&framework).filter(|task| task.launch.index == at.index) {
+
+        // Most commands concern only offers.
+        if !matches!(command, Command::IssueOffers(_) | Command::DeclineOffers(_)) {
+            self.0.retain(|_, place| place.follow(state));
+        }
+        self.check(state)
+    }
+
+    fn follow_launches(&mut self, state: &State, stack: &Stack, at: CommandStamp) {
+        for task in state.tasks_of(&stack.framework).filter(|task| task.launch.index == at.index) {
+            let program = Program::of(&task.spec.info).expect("an instance has a command");
+            let mut mounts = program.mounts.values().filter(|mount| mount.is_writable);
             let place = Place {
                 task: task.spec.id.clone(),
                 agent: task.agent.clone(),
                 resources: task.spec.resources.quantities(),
+                uses_local_data: program.has_image || mounts.any(|mount| !is_shared(&mount.id(&stack.name))),
+                mounts: program.mounts.values().map(|mount| mount.source.clone()).collect(),
                 has_local_data: false,
                 is_retired: false,
                 is_vacant: false,
             };
             self.0.insert(key_of(&task.spec.id), place);
         }
+    }
+
+    fn follow_moves(&mut self, step: &StepStack) {
         for (_, action) in &step.actions {
             let ServiceAction::Retire(task, reason) = action else { continue };
             let Some(place) = self.0.get_mut(&key_of(task)).filter(|place| place.task == *task) else {
@@ -75,7 +100,8 @@ impl Places {
         }
         // A release is no excuse.
         for change in &step.places {
-            let key = (change.service.clone(), change.slot.shown_number() as usize);
+            let key = SlotName { stack: &step.stack, service: &change.service, number: change.slot.number }
+                .to_string();
             let Some((new, old)) = change.place.as_ref().zip(self.0.get_mut(&key)) else { continue };
             old.resources = old.resources.min(&new.resources.quantities());
             if old.agent != new.agent {
@@ -84,20 +110,7 @@ impl Places {
         }
     }
 
-    /// Checks the state after a command. `replicas` has the numbers that the user has asked for.
-    pub(super) fn check(
-        &mut self,
-        state: &State,
-        replicas: &BTreeMap<String, usize>,
-    ) -> Result<(), Violation> {
-        let framework = SHOP.into();
-        let live = state.tasks_of(&framework).filter(|task| !task.state.is_terminal());
-        let live: Vec<_> = live.map(|task| (slot_of(&task.spec.id), task)).collect();
-        self.0.retain(|(service, number), place| {
-            let in_slot = live.iter().filter(|(slot, _)| *slot == (service.as_str(), *number));
-            let is_wanted = replicas.get(service).is_none_or(|replicas| *number <= *replicas);
-            is_wanted && place.follow(state, in_slot.map(|(_, task)| *task))
-        });
+    fn check(&self, state: &State) -> Result<(), Violation> {
         let mut vacant = BTreeMap::<_, Vec<_>>::new();
         for place in self.0.values().filter(|place| place.is_vacant) {
             vacant.entry(&place.agent).or_default().push(place);
@@ -118,7 +131,24 @@ impl Places {
 impl Place {
     /// Looks at the live tasks of the slot, and at the agent. Returns false if the slot may have given up
     /// this place.
-    fn follow<'a>(&mut self, state: &State, in_slot: impl Iterator<Item = &'a Task>) -> bool {
+    fn follow(&mut self, state: &State) -> bool {
+        let name = SlotName::of_instance(&self.task);
+        let Some(stack) = state.stack(name.stack) else { return false };
+        let service = stack.services.get(name.service).filter(|_| !stack.is_removing_service(name.service));
+        if !service.is_some_and(|service| service.slots.keys().any(|id| id.number == name.number)) {
+            return false;
+        }
+
+        // Other data may be on another agent.
+        let mut mounts =
+            stack.current_spec(name.service).into_iter().flat_map(|spec| spec.template.mounts.values());
+        let has_left = state.unreachable_agent(&self.agent).is_some_and(|away| away.has_left);
+        if has_left || mounts.any(|mount| !self.mounts.contains(&mount.source)) {
+            return false;
+        }
+
+        let live = state.tasks_of(&stack.framework).filter(|task| !task.state.is_terminal());
+        let in_slot = live.filter(|task| SlotName::of(&task.spec.id) == Some(name));
         let mut has_other = false;
         self.is_vacant = true;
         for task in in_slot {
@@ -127,9 +157,8 @@ impl Place {
                 continue;
             }
             self.is_vacant = false;
-            let is_local = policy(slot_of(&self.task).0).data.is_some_and(|data| data != Data::SharedPath);
             let has_run = task.reported_by_agent().is_some_and(|report| report.state == TaskState::Running);
-            self.has_local_data |= is_local && has_run;
+            self.has_local_data |= self.uses_local_data && has_run;
         }
         let returns_to_other = has_other && (self.is_vacant || self.is_retired);
         !returns_to_other
@@ -137,12 +166,15 @@ impl Place {
     }
 }
 
-/// The resources of an agent that no task, executor or offer has.
+/// The resources of an agent that no regular task, executor or offer has.
 fn free_resources(state: &State, agent: &Agent) -> Quantities {
     let tasks = agent.tasks.iter().filter_map(|(framework, task)| state.task(framework, task));
-    let tasks = tasks.filter(|task| !task.state.is_terminal()).map(|task| &task.spec.resources);
-    let executors = state.executors_on(&agent.id).map(|executor| &executor.spec.resources);
-    let offers = agent.offers.iter().filter_map(|offer| state.offer(offer)).map(|offer| &offer.resources);
-    let taken = tasks.chain(executors).chain(offers);
+    let tasks = tasks.filter(|task| !task.state.is_terminal()).map(|task| (&task.role, &task.spec.resources));
+    let executors = state.executors_on(&agent.id).map(|executor| (&executor.role, &executor.spec.resources));
+    let offers = agent.offers.iter().filter_map(|offer| state.offer(offer));
+    let offers = offers.map(|offer| (&offer.role, &offer.resources));
+
+    let regular = tasks.chain(executors).chain(offers).filter(|(role, _)| !role.is_preemptible());
+    let taken = regular.map(|(_, resources)| resources);
     taken.fold(agent.total().quantities(), |free, resources| free.saturating_sub(&resources.quantities()))
 }

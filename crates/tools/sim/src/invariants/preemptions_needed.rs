@@ -14,9 +14,9 @@ const NEEDED: &str = "each preemption has a launch or reservation that needed it
 
 /// The unit of preemption: a command task, or an executor with its tasks.
 #[derive(Debug)]
-pub(crate) struct Occupant {
-    pub(crate) name: String,
-    pub(crate) agent: AgentId,
+struct Occupant {
+    name: String,
+    agent: AgentId,
     resources: Resources,
     is_preemptible: bool,
 }
@@ -32,8 +32,8 @@ impl Preemptions {
         self.checked.len()
     }
 
-    /// Checks and returns the new victims. `state` is the state after the command.
-    pub(crate) fn check(&mut self, state: &State, command: &Command) -> Result<Vec<Occupant>, Violation> {
+    /// Checks the new victims. `state` is the state after the command.
+    pub(crate) fn check(&mut self, state: &State, command: &Command) -> Result<(), Violation> {
         let mut victims = occupants(state, true);
         victims.retain(|victim| self.checked.insert(victim.name.clone()));
         if let Some(victim) = victims.iter().find(|victim| !victim.is_preemptible) {
@@ -45,7 +45,7 @@ impl Preemptions {
 
         // An agent that was unreachable brings back the victims of earlier commands.
         if matches!(command, Command::AttachAgent(_)) {
-            return Ok(victims);
+            return Ok(());
         }
 
         for victim in &victims {
@@ -57,7 +57,7 @@ impl Preemptions {
                 return Err(Violation::new(NEEDED, format!("{victim:?} fits into {room} after {command:?}")));
             }
         }
-        Ok(victims)
+        Ok(())
     }
 }
 

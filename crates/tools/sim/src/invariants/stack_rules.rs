@@ -1,92 +1,80 @@
-//! Invariants of stacks: the bounds on instances and on ready instances, one run at a time and per scheduled
-//! time, and convergence after the faults.
+//! Invariants of services: the bounds on instances and on ready instances.
 //!
-//! The checks read commands, tasks and processes, and never the records from which the scheduler decides. The
-//! bounds apply when a step launches or retires an instance, because crashes and returning agents can break
-//! them at any time.
+//! The checks read commands, tasks and definitions, and not the records of slots and instances from which the
+//! scheduler decides. The bounds apply when a step launches or retires an instance, because crashes and
+//! returning agents can break them at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_proto::fields;
 use mesarch_state::{
     Command, Outcome, State,
-    command::{InstanceLaunch, ServiceAction, StackChange, StepStack},
-    model::{Task, stack::StopReason},
+    command::{ChangeStack, InstanceLaunch, ServiceAction, StackChange, StepStack},
+    model::{
+        Task,
+        stack::{ServiceSpec, Stack, StopReason},
+    },
 };
-use mesarch_types::{CommandStamp, Millis, TaskId, TaskState, WallMillis};
+use mesarch_types::{CommandStamp, Millis, TaskId, TaskState};
 
-use super::Violation;
+use super::{Violation, require};
 use crate::{
-    convert::Program,
-    stacks::{JOB, Policy, SERVICES, SHOP},
-    world::World,
+    convert::{Program, SlotName},
+    scenario::SHUTDOWN_DELAY,
+    stacks::has_services,
 };
-
-const MINUTE_MS: u64 = 60_000;
-/// Time at the end of a run in which the stack with the services must make no step.
-const IDLE_FOR: Millis = Millis(30_000);
 
 #[derive(Debug, Default)]
 pub(crate) struct StackRules {
-    /// The command of the newest deploy.
-    pub(crate) command: String,
-    /// The number of replicas that the user has asked for.
-    pub(super) replicas: BTreeMap<String, usize>,
-    /// The numbers that deploys have replaced since the last scaling. A failed rollout returns to one of
-    /// them.
-    earlier_replicas: BTreeMap<String, BTreeSet<usize>>,
-    /// The command of each program that has started.
-    programs: BTreeMap<TaskId, String>,
+    /// The numbers of replicas that the user has asked for since the last scaling, by stack and service. A
+    /// failed rollout returns to one of them.
+    requested: BTreeMap<(String, String), BTreeSet<u32>>,
     /// The last reported result of each check.
     health: BTreeMap<TaskId, bool>,
     /// The time at which each instance was first retired.
     retired: BTreeMap<TaskId, Millis>,
+    /// The log index of the last restore. The checks do not know what the backup says of older tasks.
+    restored_at: u64,
     /// Number of ready instances that were retired under the bound.
-    pub(crate) replaced: usize,
-    last_step: Millis,
-    /// The scheduled time of the newest run, that of each launch, and those whose program has started.
-    scheduled: WallMillis,
-    launched_for: BTreeMap<TaskId, WallMillis>,
-    executed: BTreeSet<WallMillis>,
-    /// The job's tasks that have been unreachable. They do not block later runs.
-    were_unreachable: BTreeSet<TaskId>,
+    pub(crate) replaced: u64,
+    /// The cluster time of the last step.
+    pub(super) last_step: Millis,
 }
 
-pub(super) fn require(
-    holds: bool,
-    invariant: &'static str,
-    subject: impl std::fmt::Debug,
-) -> Result<(), Violation> {
-    if holds { Ok(()) } else { Err(Violation::new(invariant, format!("{subject:?}"))) }
+/// One service after a step.
+struct ServiceView<'a> {
+    state: &'a State,
+    spec: &'a ServiceSpec,
+    /// The tasks that have not ended, on agents that are not silent.
+    reachable: Vec<&'a Task>,
+    /// Number of slots.
+    slots: usize,
 }
 
-/// The service and the slot in the id of a task, which begins with `STACK_SERVICE.SLOT.`.
-pub(super) fn slot_of(id: &TaskId) -> (&str, usize) {
-    let mut parts = id.as_str().split(['_', '.']).skip(1);
-    (parts.next().unwrap_or_default(), parts.next().and_then(|slot| slot.parse().ok()).unwrap_or_default())
-}
+impl<'a> ServiceView<'a> {
+    /// Returns `None` for a service that is being stopped or removed.
+    fn of(state: &'a State, stack: &'a Stack, service: &str) -> Option<Self> {
+        let record = stack.services.get(service).filter(|record| !record.is_stopped)?;
+        let spec = stack.current_spec(service).filter(|_| !stack.is_removing_service(service))?;
 
-pub(super) fn policy(service: &str) -> &'static Policy {
-    SERVICES.iter().find(|policy| policy.name == service).expect("the user deploys no other")
-}
+        let is_reachable = |task: &&Task| {
+            SlotName::of_instance(&task.spec.id).service == service
+                && !task.state.is_terminal()
+                && state.agent(&task.agent).is_some_and(|agent| agent.silence.is_none())
+        };
+        let reachable = state.tasks_of(&stack.framework).filter(is_reachable).collect();
+        let slots = if spec.is_global { state.counts().agents } else { record.replicas as usize };
+        Some(Self { state, spec, reachable, slots })
+    }
 
-/// The tasks of a service that have not ended, on agents that are not silent.
-fn reachable<'a>(state: &'a State, service: &'a str) -> impl Iterator<Item = &'a Task> {
-    live(state, service).filter(|task| !is_silent(state, task))
-}
-
-fn is_silent(state: &State, task: &Task) -> bool {
-    state.agent(&task.agent).is_some_and(|agent| agent.silence.is_some())
-}
-
-/// The tasks of a service that have not ended, and are not marked unreachable.
-pub(super) fn live<'a>(state: &'a State, service: &'a str) -> impl Iterator<Item = &'a Task> {
-    state.tasks().filter(move |task| slot_of(&task.spec.id).0 == service && !task.state.is_terminal())
+    fn in_slot(&self, number: u32) -> impl Iterator<Item = &&'a Task> {
+        self.reachable.iter().filter(move |task| SlotName::of_instance(&task.spec.id).number == number)
+    }
 }
 
 impl StackRules {
     /// Checks a command. `state` is the state after it.
-    pub(crate) fn applied(
+    pub(super) fn applied(
         &mut self,
         state: &State,
         at: CommandStamp,
@@ -94,22 +82,20 @@ impl StackRules {
         outcome: &Outcome,
     ) -> Result<(), Violation> {
         match (command, outcome) {
-            (Command::ChangeStack(c), Outcome::StackChanged(_)) if c.stack == SHOP => self.changed(&c.change),
-            (Command::MarkUnreachable(_), _) => {
-                let job = state.framework(&JOB.into());
-                self.were_unreachable.extend(job.into_iter().flat_map(|job| job.unreachable.keys().cloned()));
-            }
-            (Command::StepStack(step), Outcome::Done) if step.stack == JOB => {
-                self.check_job(state, at, step)?
-            }
-            (Command::StepStack(step), _) if step.stack == SHOP => {
+            (Command::ChangeStack(request), Outcome::StackChanged(_)) => self.changed(request),
+            (Command::StepStack(step), _) => {
+                let Some(stack) = state.stack(&step.stack).filter(|stack| has_services(stack)) else {
+                    return Ok(());
+                };
                 self.last_step = at.now;
                 if *outcome == Outcome::Done {
-                    self.check_services(state, at, step)?;
+                    self.check_step(state, stack, at, step)?;
                 }
             }
-            (Command::RecordUpdates(c), _) => {
-                for task in c.updates.iter().filter_map(|update| state.task(&SHOP.into(), &update.task)) {
+            (Command::RecordUpdates(record), _) => {
+                for task in
+                    record.updates.iter().filter_map(|update| state.task(&update.framework, &update.task))
+                {
                     let result = task
                         .reported_by_agent()
                         .and_then(|report| fields::TaskStatus(&report.status).healthy());
@@ -121,48 +107,68 @@ impl StackRules {
         Ok(())
     }
 
-    fn changed(&mut self, change: &StackChange) {
-        if let StackChange::Scale(service, replicas) = change {
-            self.replicas.insert(service.clone(), *replicas as usize);
-            self.earlier_replicas.remove(service);
+    pub(super) fn restored(&mut self, index: u64) {
+        self.restored_at = index;
+        self.requested.clear();
+    }
+
+    fn changed(&mut self, request: &ChangeStack) {
+        if let StackChange::Scale(service, replicas) = &request.change {
+            self.requested.insert((request.stack.clone(), service.clone()), [*replicas].into());
         }
-        for (name, spec) in change.revision().into_iter().flat_map(|revision| &revision.services) {
-            self.earlier_replicas.entry(name.clone()).or_default().extend(self.replicas.get(name));
-            self.replicas.extend(spec.replicas.map(|replicas| (name.clone(), replicas as usize)));
-            self.command = Program::of(&spec.template.task).expect("a template has a command").command;
+        for (service, spec) in request.change.revision().into_iter().flat_map(|revision| &revision.services) {
+            self.requested.entry((request.stack.clone(), service.clone())).or_default().extend(spec.replicas);
         }
     }
 
-    fn check_services(&mut self, state: &State, at: CommandStamp, step: &StepStack) -> Result<(), Violation> {
+    fn check_step(
+        &mut self,
+        state: &State,
+        stack: &Stack,
+        at: CommandStamp,
+        step: &StepStack,
+    ) -> Result<(), Violation> {
+        let mut tasks = state.tasks_of(&stack.framework).filter(|task| !task.state.is_terminal());
+        let is_checked = tasks.all(|task| task.launch.index > self.restored_at);
+
         for (service, action) in &step.actions {
-            if matches!(action, ServiceAction::RollBack(_) | ServiceAction::CancelRollout(_)) {
-                self.check_rollback(state, service)?;
-            }
-            if let ServiceAction::Retire(id, reason) = action {
-                state
-                    .task(&SHOP.into(), id)
-                    .map_or(Ok(()), |task| self.check_retirement(state, at, task, *reason))?;
-                self.retired.entry(id.clone()).or_insert(at.now);
+            let view = ServiceView::of(state, stack, service).filter(|_| is_checked);
+            match (action, view) {
+                (ServiceAction::RollBack(_) | ServiceAction::CancelRollout(_), Some(view)) => {
+                    self.check_rollback(&view, &stack.name, service)?;
+                }
+                (ServiceAction::Retire(id, reason), view) => {
+                    if let Some(view) = view {
+                        self.check_retirement(&view, at, id, *reason)?;
+                    }
+                    self.retired.entry(id.clone()).or_insert(at.now);
+                }
+                _ => {}
             }
         }
-        require(
-            step.kills.iter().all(|id| self.retired.contains_key(id)),
-            "only retired instances are killed",
-            &step.kills,
-        )?;
-        step.launches.iter().try_for_each(|launch| self.check_launch(state, at, launch))
+        if !is_checked {
+            return Ok(());
+        }
+
+        let is_removed = |id| !stack.services.contains_key(SlotName::of_instance(id).service);
+        let are_retired = step.kills.iter().all(|id| self.retired.contains_key(id) || is_removed(id));
+        require(are_retired, "only retired instances are killed", &step.kills)?;
+        for launch in &step.launches {
+            if let Some(view) = ServiceView::of(state, stack, &launch.service) {
+                self.check_launch(&view, at, launch)?;
+            }
+        }
+        Ok(())
     }
 
-    fn check_rollback(&mut self, state: &State, service: &str) -> Result<(), Violation> {
-        let Some((replicas, stack)) = self.replicas.get_mut(service).zip(state.stack(SHOP)) else {
-            return Ok(());
-        };
-        let before = std::mem::replace(replicas, stack.services[service].replicas as usize);
-        let is_earlier = self.earlier_replicas.get(service).is_some_and(|earlier| earlier.contains(replicas));
+    fn check_rollback(&self, view: &ServiceView<'_>, stack: &str, service: &str) -> Result<(), Violation> {
+        let requested = self.requested.get(&(stack.to_owned(), service.to_owned()));
+        let is_earlier = requested.is_some_and(|requested| requested.contains(&(view.slots as u32)));
+        let is_known = self.restored_at == 0 && !view.spec.is_global;
         require(
-            before == *replicas || is_earlier,
+            is_earlier || !is_known,
             "a rollback returns to earlier replicas",
-            (service, before, *replicas),
+            (service, view.slots, requested),
         )
     }
 
@@ -174,116 +180,57 @@ impl StackRules {
 
     fn check_retirement(
         &mut self,
-        state: &State,
+        view: &ServiceView<'_>,
         at: CommandStamp,
-        task: &Task,
+        id: &TaskId,
         reason: StopReason,
     ) -> Result<(), Violation> {
-        let (service, slot) = slot_of(&task.spec.id);
-        let policy = policy(service);
-        let drain = state.agent(&task.agent).and_then(|agent| agent.administration.drain);
-        let must_stop =
-            drain.is_some_and(|drain| drain.deadline <= at.now || policy.data.is_some() || policy.is_global);
-        let replicas = self.replicas.get(service).copied();
-        let is_ready = self.is_ready(task) && !is_silent(state, task);
-        if must_stop || replicas.is_some_and(|replicas| slot > replicas) || !is_ready {
+        let Some(task) = view.reachable.iter().find(|task| task.spec.id == *id) else { return Ok(()) };
+        let ServiceView { spec, slots, .. } = *view;
+        let number = SlotName::of_instance(id).number;
+        let program = Program::of(&task.spec.info).expect("an instance has a command");
+        let has_data = spec.template.writes_data || program.has_image || !program.mounts.is_empty();
+
+        let drain = view.state.agent(&task.agent).and_then(|agent| agent.administration.drain);
+        let must_stop = drain.is_some_and(|drain| drain.deadline <= at.now || has_data || spec.is_global);
+        let is_scaled_down = !spec.is_global && number as usize > slots;
+        if must_stop || is_scaled_down || !self.is_ready(task) {
             return Ok(());
         }
         self.replaced += 1;
 
         // A slot needs only one of two equal instances, whatever the other slots have.
-        let in_slot = reachable(state, service).filter(|other| slot_of(&other.spec.id).1 == slot);
-        let ready_in_slot = in_slot.filter(|other| self.is_ready(other)).count();
+        let ready_in_slot = view.in_slot(number).filter(|other| self.is_ready(other)).count();
         if reason == StopReason::Surplus && ready_in_slot > 1 {
             return Ok(());
         }
 
         // A global service needs one instance on this agent.
-        let counts = |other: &&Task| self.is_ready(other) && (!policy.is_global || other.agent == task.agent);
-        let staying = reachable(state, service).filter(counts).count() - 1;
-        let may_lack =
-            if policy.stop_first || policy.data.is_some() { policy.parallelism as usize } else { 0 };
-        require(
-            staying + may_lack >= replicas.unwrap_or(1),
-            "enough instances stay ready",
-            (&task.spec.id, reason, staying, replicas),
-        )
+        let counts = |other: &&&Task| self.is_ready(other) && (!spec.is_global || other.agent == task.agent);
+        let staying = view.reachable.iter().filter(counts).count() - 1;
+        let wanted = if spec.is_global { 1 } else { slots };
+        let may_stop_first = spec.update.stop_first || has_data || !spec.template.ports.is_empty();
+        let may_lack = if may_stop_first { spec.update.parallelism as usize } else { 0 };
+        require(staying + may_lack >= wanted, "enough instances stay ready", (id, reason, staying, wanted))
     }
 
     fn check_launch(
         &self,
-        state: &State,
+        view: &ServiceView<'_>,
         at: CommandStamp,
         launch: &InstanceLaunch,
     ) -> Result<(), Violation> {
-        let policy = policy(&launch.service);
-        let ids: Vec<_> = reachable(state, policy.name).map(|task| &task.spec.id).collect();
-        let in_slot = ids.iter().filter(|id| slot_of(id).1 == launch.slot.shown_number() as usize).count();
-        // `data_kept` checks the services with data.
-        let in_slot_max = if policy.stop_first { 1 } else { 2 };
+        let spec = view.spec;
+        let ids: Vec<_> = view.reachable.iter().map(|task| &task.spec.id).collect();
+
+        // The checks of data cover the services that write it.
+        let in_slot_max = if spec.update.stop_first { 1 } else { 2 };
+        let in_slot = view.in_slot(launch.slot.number).count();
         require(in_slot <= in_slot_max, "a slot has at most two instances, or one with stop-first", &ids)?;
-        let replicas = self.replicas.get(policy.name).copied().unwrap_or(state.agents().count());
+
         let retired = ids.iter().filter_map(|id| self.retired.get(*id));
-        let in_delay = retired.filter(|since| since.saturating_add(policy.shutdown_delay()) > at.now).count();
-        require(
-            ids.len() - in_delay <= replicas + policy.parallelism as usize,
-            "a service has at most N + P instances",
-            (&ids, replicas),
-        )
-    }
-
-    fn check_job(&mut self, state: &State, at: CommandStamp, step: &StepStack) -> Result<(), Violation> {
-        for (_, action) in &step.actions {
-            if let ServiceAction::StartRun(time) = action {
-                let time = time.unwrap_or_default();
-                let is_due = self.scheduled < time && time <= at.wall && time.0.is_multiple_of(MINUTE_MS);
-                require(is_due, "a run has a new scheduled time that has come", time)?;
-                self.scheduled = time;
-            }
-        }
-        for task in live(state, JOB) {
-            self.launched_for.entry(task.spec.id.clone()).or_insert(self.scheduled);
-        }
-        let ids = live(state, JOB).map(|task| &task.spec.id);
-        let ids: Vec<_> = ids.filter(|id| !self.were_unreachable.contains(*id)).collect();
-        require(ids.len() <= 1, "a run does not start beside its predecessor", &ids)
-    }
-
-    /// Checks a program that an executor has started.
-    pub(crate) fn started(&mut self, task: &TaskId, program: &Program) -> Result<(), Violation> {
-        self.programs.insert(task.clone(), program.command.clone());
-        let is_first = self.launched_for.get(task).is_none_or(|time| self.executed.insert(*time));
-        require(is_first, "a scheduled time starts at most one program", task)
-    }
-
-    /// Checks the end of a run.
-    pub(crate) fn check_converged(&self, world: &World) -> Result<(), Violation> {
-        let state = &world.master.state;
-        let runs = world.hosts.iter().flat_map(|host| host.processes.keys());
-        let processes: BTreeSet<TaskId> = runs.map(|run| run.executor.as_str().into()).collect();
-        for policy in &SERVICES {
-            let running: Vec<_> = processes.iter().filter(|id| slot_of(id).0 == policy.name).collect();
-            let is_good =
-                |task: &&Task| self.is_ready(task) && self.programs.get(&task.spec.id) == Some(&self.command);
-            let good: Vec<_> = live(state, policy.name).filter(is_good).map(|task| &task.spec.id).collect();
-            let replicas = self.replicas.get(policy.name).copied().unwrap_or(world.hosts.len());
-            let record = state.stack(SHOP).and_then(|stack| stack.services.get(policy.name));
-            require(
-                running == good && good.len() == replicas,
-                "a service converges to N current instances",
-                (policy.name, &running, record),
-            )?;
-        }
-        require(
-            self.last_step.saturating_add(IDLE_FOR) < world.now,
-            "an idle stack writes nothing",
-            self.last_step,
-        )?;
-        let due = WallMillis(world.wall().0.saturating_sub(IDLE_FOR.0) / MINUTE_MS * MINUTE_MS);
-        require(
-            self.executed.contains(&due),
-            "a job runs at its scheduled times",
-            (due, state.stack(JOB).map(|stack| &stack.services)),
-        )
+        let in_delay = retired.filter(|since| since.saturating_add(SHUTDOWN_DELAY) > at.now).count();
+        let is_bounded = ids.len() - in_delay <= view.slots + spec.update.parallelism as usize;
+        require(is_bounded, "a service has at most N + P instances", (&ids, view.slots))
     }
 }

@@ -9,7 +9,7 @@ use mesarch_types::{FrameworkId, TaskId, TaskState};
 
 use super::Violation;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Ends {
     ends: BTreeMap<(FrameworkId, TaskId), TaskState>,
 }

@@ -19,6 +19,8 @@ pub(crate) struct Updates {
     received: BTreeMap<TaskKey, usize>,
     /// The newest launch for which the scheduler has received an update.
     newest: BTreeMap<(FrameworkId, TaskId), LaunchId>,
+    /// The log index of the last restore. The backup may repeat or lack any update of an older launch.
+    pub(super) restored_at: u64,
 }
 
 impl Updates {
@@ -43,6 +45,10 @@ impl Updates {
             let what = format!("{framework}/{task} {state:?} was reported before its agent had stored it");
             return Err(Violation::new("updates are durable first", what));
         };
+        if key.launch.index <= self.restored_at {
+            return Ok(());
+        }
+
         let newest = self.newest.entry((framework.clone(), task.clone())).or_insert(key.launch);
         if *newest > key.launch {
             let what =

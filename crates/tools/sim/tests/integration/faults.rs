@@ -1,28 +1,24 @@
-//! Tests that the invariants of stacks and of sharing can fail: each must detect the known bug that removes
-//! its rule. A bug stays enabled until its process ends, so the tests run the program.
+//! Tests that the checks of stacks and of sharing can fail: each must detect the known bug that removes its
+//! rule. A bug stays enabled until its process ends, so the tests run the program.
 //! `cargo xtask verify --full simulator` runs them.
 
 use std::process::Command;
 
 use mesarch_fault_injection::Fault;
 
-fn assert_detected(fault: Fault, invariant: &str) {
-    assert_all_detected(&["--stacks", "--operators", "--seeds=200"], fault, &[invariant]);
+fn assert_detected(fault: Fault, check: &str) {
+    assert_all_detected(300, fault, &[check]);
 }
 
-fn assert_detected_in_sharing(fault: Fault, invariant: &str) {
-    assert_all_detected(&["--sharing", "--seeds=100"], fault, &[invariant]);
-}
-
-fn assert_all_detected(options: &[&str], fault: Fault, invariants: &[&str]) {
+fn assert_all_detected(seeds: u32, fault: Fault, checks: &[&str]) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_mesarch-sim"));
-    simulator.args(options).args(["--quick", "--fault", fault.name()]);
+    simulator.args(["--seeds", &seeds.to_string(), "--no-shrink", "--fault", fault.name()]);
     let output = simulator.output().expect("the simulator starts");
-    let errors = String::from_utf8_lossy(&output.stderr);
-    let violations: Vec<_> =
-        errors.lines().filter_map(|line| Some(line.split_once(" FAILED: ")?.1)).collect();
-    for invariant in invariants {
-        assert!(violations.iter().any(|violation| violation.starts_with(invariant)), "{violations:#?}");
+
+    let report = String::from_utf8_lossy(&output.stdout);
+    let failures: Vec<_> = report.lines().filter_map(|line| line.strip_prefix("FAILED: ")).collect();
+    for check in checks {
+        assert!(failures.iter().any(|failure| failure.starts_with(check)), "{failures:#?}");
     }
 }
 
@@ -40,40 +36,38 @@ fn a_second_writer_is_detected() {
 fn changes_without_consent_are_detected() {
     let invariants =
         ["a service loses data only with consent", "data gets a second writer only with consent"];
-    assert_all_detected(&["--edits", "--seeds=30"], Fault::IgnoreConsent, &invariants);
+    assert_all_detected(300, Fault::IgnoreConsent, &invariants);
 }
 
 #[test]
 fn a_start_beside_victims_is_detected() {
-    assert_detected_in_sharing(Fault::StartBesideVictims, "started tasks never exceed their agent");
+    assert_detected(Fault::StartBesideVictims, "started tasks never exceed their agent");
 }
 
 #[test]
 fn a_regular_victim_is_detected() {
-    assert_detected_in_sharing(Fault::PreemptRegular, "regular work is never preempted");
+    assert_detected(Fault::PreemptRegular, "regular work is never preempted");
 }
 
 #[test]
 fn a_needless_victim_is_detected() {
-    assert_detected_in_sharing(
-        Fault::PreemptAll,
-        "each preemption has a launch or reservation that needed it",
-    );
+    assert_detected(Fault::PreemptAll, "each preemption has a launch or reservation that needed it");
 }
 
 #[test]
 fn a_partial_gang_is_detected() {
-    assert_detected_in_sharing(Fault::PartialGang, "no gang is launched in part");
+    assert_detected(Fault::PartialGang, "no gang is launched in part");
 }
 
 #[test]
 fn starvation_is_detected() {
-    assert_detected_in_sharing(Fault::NoHolds, "small tasks do not starve a large one");
+    // Few seeds have a large task that surely comes before a stream.
+    assert_all_detected(3000, Fault::NoHolds, &["small tasks do not starve a large one"]);
 }
 
 #[test]
-fn work_that_never_starts_is_detected() {
-    assert_detected_in_sharing(Fault::OpenWorkForgotten, "all work that fits starts");
+fn a_forgotten_launch_is_detected() {
+    assert_detected(Fault::OpenWorkForgotten, "each launch reaches its agent");
 }
 
 #[test]

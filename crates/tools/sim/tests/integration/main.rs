@@ -2,5 +2,6 @@
 
 #[cfg(feature = "faults")]
 mod faults;
+mod findings;
 mod seeds;
 mod sharing;

@@ -118,6 +118,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "mesos-api",
             "libprocess",
             "services-core",
+            "cluster-view",
         ],
     ),
     ("bench", &["*"]),

@@ -1,6 +1,6 @@
 //! A gang gets room for all its tasks or nothing.
 
-use mesarch_sim::sharing::{Cluster, ENDLESS, OfferAnswer, Work};
+use mesarch_sim::{Cluster, ENDLESS, OfferAnswer, Work};
 
 use super::{assert_at_most, blockers, borrower};
 

@@ -1,6 +1,6 @@
 //! Holds let large tasks start among small ones, and waste little.
 
-use mesarch_sim::sharing::{Cluster, ENDLESS, Kind, OfferAnswer, Work};
+use mesarch_sim::{Cluster, ENDLESS, Kind, OfferAnswer, Work};
 
 use super::{assert_at_most, blockers, large};
 

@@ -5,7 +5,7 @@ mod holds;
 mod preemption;
 mod queue;
 
-use mesarch_sim::sharing::{ENDLESS, Work};
+use mesarch_sim::{ENDLESS, Work};
 
 /// A framework with one task that needs a whole agent.
 fn large(role: &'static str) -> Work {

@@ -1,7 +1,7 @@
 //! Borrowers use idle resources, and regular work takes them back. The cluster itself checks in each case
 //! that no agent is overcommitted. Comments name the reports of the same fault in other systems.
 
-use mesarch_sim::sharing::{Cluster, ENDLESS, Kind, OfferAnswer, Work};
+use mesarch_sim::{Cluster, ENDLESS, Kind, OfferAnswer, Work};
 
 use super::{assert_at_most, borrower, large};
 

@@ -1,6 +1,6 @@
 //! Jobs wait in order, and lost agents block neither jobs nor services.
 
-use mesarch_sim::sharing::{AGENT, Cluster, ENDLESS, Work};
+use mesarch_sim::{AGENT, Cluster, ENDLESS, Work};
 
 use super::assert_at_most;
 

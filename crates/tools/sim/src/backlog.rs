@@ -13,10 +13,10 @@ use mesarch_types::{
     TaskState, UpdateUuid, Value,
 };
 
-use super::{OfferAnswer, Work, work::EXECUTOR};
 use crate::{
     convert,
     event::{Call, Event, News},
+    scenario::{OfferAnswer, Work},
     scheduler,
     world::World,
 };
@@ -26,7 +26,7 @@ const REFUSE: Refuse = Refuse { duration: Millis::from_secs(5) };
 
 /// The progress of a framework, as far as its scheduler knows.
 pub(crate) struct Backlog {
-    work: Work,
+    pub(crate) work: Work,
     active: BTreeSet<TaskId>,
     launched: u64,
     finished: usize,
@@ -34,7 +34,7 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    pub(super) fn new(work: Work) -> Self {
+    pub(crate) fn new(work: Work) -> Self {
         Self { work, active: BTreeSet::new(), launched: 0, finished: 0, is_suppressed: false }
     }
 
@@ -53,13 +53,13 @@ impl Backlog {
         spec
     }
 
-    fn wants_offers(&self) -> bool {
+    pub(crate) fn wants_offers(&self) -> bool {
         self.active.len() + self.finished < self.work.tasks as usize
     }
 
     /// Creates as many of the missing tasks as fit, and takes their resources out of `room`.
     fn launch(&mut self, room: &mut Resources) -> Vec<Launch> {
-        let executor = self.work.has_executor.then(|| convert::executor_spec("executor", EXECUTOR));
+        let executor = self.work.executor();
         *room = room.saturating_sub(&self.work.executor_resources());
 
         let mut launches = Vec::new();
@@ -97,7 +97,7 @@ fn task_resources(work: &Work, room: &Resources) -> Option<String> {
     Some(parts.join(";"))
 }
 
-pub(super) fn reserve_cpu(role: &str) -> Conversion {
+pub(crate) fn reserve_cpu(role: &str) -> Conversion {
     Conversion::Reserve(convert::resources(&format!("cpus({role},op):1")))
 }
 
@@ -106,7 +106,7 @@ impl World {
     pub(crate) fn reconcile_backlog(&mut self, number: usize) {
         let scheduler = &mut self.schedulers[number];
         let (Some(framework), Some(backlog)) = (&scheduler.id, &mut scheduler.backlog) else { return };
-        self.sharing.by_framework.insert(framework.clone(), backlog.work);
+        self.works.insert(framework.clone(), backlog.work);
         backlog.active.retain(|task| self.master.state.task(framework, task).is_some());
 
         // The last SUPPRESS or REVIVE may be lost too.
@@ -143,7 +143,7 @@ impl World {
 
         let roles = all_roles(framework);
         let command = if backlog.is_suppressed { Command::Suppress(roles) } else { Command::Revive(roles) };
-        self.order(command);
+        self.submit_call(command);
     }
 
     fn use_offer(&mut self, number: usize, id: &OfferId) {
@@ -165,7 +165,11 @@ impl World {
             }
         };
         if launches.is_empty() {
-            return self.order(Command::DeclineOffers(DeclineOffers { framework, offers, refuse: REFUSE }));
+            return self.submit_call(Command::DeclineOffers(DeclineOffers {
+                framework,
+                offers,
+                refuse: REFUSE,
+            }));
         }
 
         let mut operations = Vec::new();
@@ -183,7 +187,7 @@ impl World {
             Command::AcceptOffers(AcceptOffers { framework, offers, launches, operations, refuse: REFUSE });
         match answer {
             OfferAnswer::LaunchAfter(seconds) => self.call_after(number, seconds, accept),
-            _ => self.order(accept),
+            _ => self.submit_call(accept),
         }
     }
 

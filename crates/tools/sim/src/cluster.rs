@@ -1,17 +1,18 @@
 //! A cluster that a test controls step by step.
 
-use mesarch_state::{
-    Command,
-    command::{MarkAgentGone, SetPolicy, SetPriorities, SetWeights},
-};
-use mesarch_types::{Millis, Priority, Quantities, Role, Weight};
+use mesarch_types::{Millis, Quantities};
 
-use super::{AGENT, StartedTask, Work, quantities};
 use crate::{
     convert,
-    world::{Options, Workload, World},
+    people::{quantities, set_quota},
+    process::StartedTask,
+    run::Options,
+    scenario::{Step, Work},
+    world::World,
 };
 
+/// The resources of a usual agent. It has few ports, so that tasks compete for them.
+pub const AGENT: &str = "cpus:4;mem:4096;ports:[31000-31007]";
 /// The longest wait for a start, in seconds.
 const WAIT_SECONDS_MAX: u64 = 200;
 /// Number of seeds of which a median is taken.
@@ -20,7 +21,7 @@ const SEEDS: u64 = 3;
 /// A cluster in virtual time, with the default timers and without random faults.
 ///
 /// Methods that let time pass panic if an invariant is violated. During any panic, the cluster prints the
-/// progress of all work and its last events.
+/// use of its agents, the waiting work and its last events.
 pub struct Cluster {
     world: World,
 }
@@ -33,19 +34,10 @@ impl Cluster {
 
     /// Starts a cluster whose agents have these resources.
     pub fn with_agents(seed: u64, agents: &[&str]) -> Self {
-        let mut world = World::new(Options {
-            // Odd seeds have shorter timers.
-            seed: seed * 2,
-            agents: agents.len(),
-            workload: Workload::Sharing,
-            quick: true,
-            ..Options::default()
-        });
-        for (host, total) in world.hosts.iter_mut().zip(agents) {
-            host.total = convert::resources(total);
+        let mut world = World::new(seed * 2, Options::default());
+        for (number, total) in agents.iter().enumerate() {
+            world.add_agent(number, convert::resources(total), number % 2);
         }
-        world.calm = true;
-        world.open();
 
         let mut cluster = Self { world };
         cluster.run(2);
@@ -74,32 +66,34 @@ impl Cluster {
 
     /// Replaces the quota of a role by a limit, such as `cpus:8`.
     pub fn set_limit(&mut self, role: &str, limit: &str) {
-        self.world.set_quota(role, Quantities::default(), quantities(limit));
+        self.world.submit_call(set_quota(role, &Quantities::default(), quantities(limit)));
     }
 
     /// Replaces the quota of a role by a guarantee.
     pub fn set_guarantee(&mut self, role: &str, guarantee: &str) {
-        self.world.set_quota(role, quantities(guarantee), Quantities::default());
+        self.world.submit_call(set_quota(role, &quantities(guarantee), Quantities::default()));
     }
 
     /// Sets the weight of a role.
-    pub fn set_weight(&mut self, role: &str, weight: u64) {
-        let weight = Weight::from_thousandths(weight * 1000).expect("tests use valid weights");
-        self.world.order(Command::SetWeights(SetWeights { weights: vec![(Role::from(role), weight)] }));
+    pub fn set_weight(&mut self, team: &'static str, weight: u64) {
+        self.take(Step::SetWeight { team, weight });
     }
 
     /// Sets the priority of a role, and selects the policy that uses it.
-    pub fn set_priority(&mut self, role: &str, priority: i32) {
-        let roles = vec![(Role::from(role), Priority::stored(priority))];
-        self.world.order(Command::SetPolicy(SetPolicy { name: "priority".into() }));
-        self.world.order(Command::SetPriorities(SetPriorities { roles, frameworks: Vec::new() }));
+    pub fn set_priority(&mut self, team: &'static str, priority: i32) {
+        self.take(Step::SetPriority { team, priority });
     }
 
     // Events.
 
+    /// Takes any step of a scenario, and returns at once.
+    pub fn take(&mut self, step: Step) {
+        self.world.take_step(step);
+    }
+
     /// Submits work, and returns at once.
     pub fn submit(&mut self, work: Work) {
-        self.world.submit(work);
+        self.take(Step::Submit(work));
     }
 
     /// Submits work for which there is room, and waits until it runs.
@@ -129,13 +123,13 @@ impl Cluster {
 
     /// The number of the agent with the first running task of some work.
     pub fn agent_of(&self, name: &str) -> usize {
-        let task = self.world.sharing.tasks_of(name).find(|task| task.is_running());
+        let task = self.tasks_of(name).find(|task| task.ended.is_none());
         task.expect("the work has a running task").agent
     }
 
     /// Lets all tasks of some work on an agent crash.
     pub fn crash(&mut self, name: &str, agent: usize) {
-        let tasks = self.world.sharing.tasks_of(name).filter(|task| task.is_running() && task.agent == agent);
+        let tasks = self.tasks_of(name).filter(|task| task.ended.is_none() && task.agent == agent);
         for run in tasks.map(|task| task.run.clone()).collect::<Vec<_>>() {
             self.world.exit(agent, &run);
         }
@@ -143,27 +137,23 @@ impl Cluster {
 
     /// Kills the process of an agent, but not its tasks. The agent starts again within 8 s.
     pub fn restart_agent(&mut self, agent: usize) {
-        self.world.agent_dies(agent);
+        self.take(Step::StopAgent { host: agent, seconds: Some(0) });
     }
 
     /// Cuts the power of an agent, which never returns.
     pub fn lose_agent(&mut self, agent: usize) {
-        self.world.lose_power(agent);
+        self.take(Step::LosePower { host: agent, seconds: None });
     }
 
     /// Like [`Self::lose_agent`], and an operator marks the agent gone at once.
     pub fn remove_agent(&mut self, agent: usize) {
-        let hostname = format!("host-{agent}");
-        let known = self.world.master.state.agents().find(|known| *known.spec.hostname == hostname);
-        let id = known.expect("the leader knows the agent").id.clone();
-
         self.lose_agent(agent);
-        self.world.order(Command::MarkAgentGone(MarkAgentGone { agent: id }));
+        self.take(Step::MarkGone { host: agent });
     }
 
     /// Kills the leader. Another one is elected within 3 s.
     pub fn fail_over(&mut self) {
-        self.world.leader_dies();
+        self.take(Step::KillLeader { clock_error_seconds: 0 });
     }
 
     // Measurements that let time pass.
@@ -175,7 +165,7 @@ impl Cluster {
         let earlier = self.started(name);
         for _ in 0..WAIT_SECONDS_MAX {
             self.run(1);
-            if let Some(task) = self.world.sharing.tasks_of(name).nth(earlier) {
+            if let Some(task) = self.tasks_of(name).nth(earlier) {
                 return task.started.saturating_sub(began).0 as f64 / 1000.0;
             }
         }
@@ -191,19 +181,19 @@ impl Cluster {
     /// Returns the mean fraction of all CPUs that some work uses in the next `seconds`.
     #[track_caller]
     pub fn share(&mut self, name: &str, seconds: u64) -> f64 {
-        self.used_fraction(seconds, |task| task.work.name == name)
+        self.used_fraction(seconds, |work| work.name == name)
     }
 
     #[track_caller]
-    fn used_fraction(&mut self, seconds: u64, counts: impl Fn(&StartedTask) -> bool) -> f64 {
+    fn used_fraction(&mut self, seconds: u64, counts: impl Fn(&Work) -> bool) -> f64 {
         let began = self.world.now;
         self.run(seconds);
 
         let mut cpu_ms = 0;
-        for task in &self.world.sharing.tasks {
-            if counts(task) {
+        for task in &self.world.history {
+            if let Some(work) = task.work.filter(&counts) {
                 let time = task.ended.unwrap_or(self.world.now).saturating_sub(task.started.max(began));
-                cpu_ms += time.0 * u64::from(task.work.cpus);
+                cpu_ms += time.0 * u64::from(work.cpus);
             }
         }
         let cpus: f64 = self.world.hosts.iter().map(|host| host.total.size_of("cpus").to_f64()).sum();
@@ -212,24 +202,28 @@ impl Cluster {
 
     // Counts.
 
+    fn tasks_of(&self, name: &str) -> impl Iterator<Item = &StartedTask> {
+        self.world.history.iter().filter(move |task| task.work.is_some_and(|work| work.name == name))
+    }
+
     /// Number of tasks of some work that have started on a host.
     pub fn started(&self, name: &str) -> usize {
-        self.world.sharing.tasks_of(name).count()
+        self.tasks_of(name).count()
     }
 
     /// Number of tasks of some work that run on a host.
     pub fn running(&self, name: &str) -> usize {
-        self.world.sharing.running(name)
+        self.tasks_of(name).filter(|task| task.ended.is_none()).count()
     }
 
     /// Number of tasks of some work that have run to their end.
     pub fn finished(&self, name: &str) -> usize {
-        self.world.sharing.finished(name)
+        self.tasks_of(name).filter(|task| task.has_finished).count()
     }
 
     /// Number of tasks of some work that the masters have launched, and that have not ended.
     pub fn active(&self, name: &str) -> usize {
-        let frameworks = self.world.sharing.by_framework.iter().filter(|(_, work)| work.name == name);
+        let frameworks = self.world.works.iter().filter(|(_, work)| work.name == name);
         let tasks = frameworks.flat_map(|(framework, _)| self.world.master.state.tasks_of(framework));
         tasks.filter(|task| !task.state.is_terminal()).count()
     }
@@ -241,7 +235,7 @@ impl Cluster {
 
     /// The name of the work of each task, in the order of their starts.
     pub fn start_order(&self) -> Vec<&'static str> {
-        self.world.sharing.tasks.iter().map(|task| task.work.name).collect()
+        self.world.history.iter().filter_map(|task| Some(task.work?.name)).collect()
     }
 }
 
@@ -251,7 +245,7 @@ impl Drop for Cluster {
             for line in &self.world.lines {
                 eprintln!("  {line}");
             }
-            eprintln!("{}", self.world.describe_work());
+            eprintln!("{}", self.world.describe());
         }
     }
 }

@@ -1,22 +1,21 @@
 //! The description of a service, a job or a framework.
 
 use mesarch_proto::stack as pb;
-use mesarch_services_core::framework_spec;
-use mesarch_state::command::{ChangeStack, StackChange};
-use mesarch_types::{Quantities, Resources, Role, Scalar};
+use mesarch_state::{command::ExecutorSpec, model::stack::Revision};
+use mesarch_types::{Quantities, Resources, Scalar};
+use serde::{Deserialize, Serialize};
 
-use crate::{
-    convert,
-    stacks::{self, PLAIN},
-};
+use super::{Service, compile, is_default};
+use crate::convert;
 
 /// A value of [`Work::seconds`] that outlasts every simulation.
 pub const ENDLESS: (u64, u64) = (1_000_000, 1_000_000);
 /// The resources of a custom executor. They are large enough to decide whether another task fits.
-pub(super) const EXECUTOR: &str = "mem:1024";
+const EXECUTOR: &str = "mem:1024";
 
 /// Equal tasks of one owner. Start from a constructor, as in `Work { cpus: 4, ..Work::job("large", "a") }`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct Work {
     /// The unique name of the stack or framework.
     pub name: &'static str,
@@ -31,33 +30,44 @@ pub struct Work {
     /// The memory of each task, in MB.
     pub mem: u32,
     /// The GPUs of each task.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub gpus: u32,
     /// The shortest and the longest run time of a task.
     pub seconds: (u64, u64),
     /// Time that a task needs to end after a kill.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub stop_seconds: u64,
     /// True if the agent cannot shorten that time, as with a hung Docker Engine.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub survives_sigkill: bool,
     /// Stacks only: `restart_policy.delay`.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub restart_delay_seconds: Option<u64>,
     /// Jobs only: `max_attempts`.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub attempts: Option<u32>,
     /// Jobs only: `timeout`.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub timeout_seconds: Option<u64>,
     /// Jobs only: true if the tasks start and stop together.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub is_gang: bool,
     /// Frameworks only: true if the size of a task is the minimum of an offer.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub declares_size: bool,
     /// Frameworks only: true if each task takes the highest offered port.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub has_port: bool,
     /// Frameworks only: true if the tasks on an agent share a custom executor.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub has_executor: bool,
     /// Frameworks only: the reaction to an offer.
+    #[serde(default, skip_serializing_if = "is_default")]
     pub answer: OfferAnswer,
 }
 
 /// The scheduler of some work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Kind {
     /// A stack with one service.
     Service,
@@ -68,9 +78,10 @@ pub enum Kind {
 }
 
 /// The reaction of a framework to an offer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OfferAnswer {
     /// Launches as many tasks as fit.
+    #[default]
     Launch,
     /// Launches them after this number of seconds, even if the offer was rescinded.
     LaunchAfter(u64),
@@ -114,7 +125,7 @@ impl Work {
 
     /// Describes a job with one task of 1 CPU and 20 to 40 s.
     pub fn job(name: &'static str, role: &'static str) -> Self {
-        Self { kind: Kind::Job, ..Self::framework(name, role) }
+        Self { kind: Kind::Job, declares_size: false, ..Self::framework(name, role) }
     }
 
     /// Describes a service with one replica of 1 CPU.
@@ -124,6 +135,10 @@ impl Work {
 
     pub(crate) fn is_stack(&self) -> bool {
         self.kind != Kind::Framework
+    }
+
+    pub(crate) fn is_job(&self) -> bool {
+        self.kind == Kind::Job
     }
 
     pub(crate) fn is_stream(&self) -> bool {
@@ -147,35 +162,28 @@ impl Work {
         format!("cpus:{};mem:{};gpus:{}", self.cpus, self.mem, self.gpus)
     }
 
-    pub(super) fn stack_request(&self) -> ChangeStack {
-        let is_job = self.kind == Kind::Job;
+    /// The custom executor of a framework's tasks.
+    pub(crate) fn executor(&self) -> Option<ExecutorSpec> {
+        self.has_executor.then(|| convert::executor_spec("executor", EXECUTOR))
+    }
+
+    /// The definition of a job's or a service's stack.
+    pub(crate) fn revision(&self) -> Revision {
+        let service = Service {
+            name: self.name,
+            replicas: self.tasks,
+            cpus: self.cpus.into(),
+            mem: self.mem,
+            gpus: self.gpus,
+            restart_delay_seconds: self.restart_delay_seconds,
+            ..Service::default()
+        };
         let job = pb::Job {
             max_attempts: self.attempts,
             gang: self.is_gang,
             timeout_ms: self.timeout_seconds.map(|seconds| seconds * 1000),
             ..Default::default()
         };
-        let mut service = pb::Service {
-            name: self.name.to_owned(),
-            job: is_job.then_some(job),
-            ..PLAIN.service("work", self.tasks, &self.scalars())
-        };
-        if let Some(seconds) = self.restart_delay_seconds {
-            service.restart_delay_ms = Some(seconds * 1000);
-        }
-
-        ChangeStack {
-            stack: self.name.to_owned(),
-            framework: self.name.into(),
-            base: 0,
-            allow: [].into(),
-            idempotency_key: String::new(),
-            request_hash: 0,
-            change: StackChange::Create {
-                framework: framework_spec(self.name, &Role::from(self.role), "nobody"),
-                revision: stacks::revision(&[service]),
-                is_detached_run: is_job,
-            },
-        }
+        compile(&[pb::Service { job: self.is_job().then_some(job), ..service.definition() }])
     }
 }

@@ -1,0 +1,247 @@
+//! No launch takes the room of a waiting service, or takes a team above its limit.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use mesarch_state::{
+    Command, Outcome,
+    command::OfferItem,
+    model::{Offer, Task},
+};
+use mesarch_types::{AgentId, FrameworkId, Millis, OfferId, Role};
+
+use super::{
+    Deadlines,
+    room::Size,
+    slots::is_empty,
+    snapshot::{SlotFacts, Snapshot},
+};
+use crate::{convert::SlotName, invariants::Violation, stacks::has_services, world::World};
+
+const LIMITS_HOLD: &str = "no launch of new work takes a team above its limit";
+pub(super) const SLOTS_KEEP_THEIR_QUOTA: &str = "no new work gets the quota of an owed slot";
+pub(super) const RETURNED_PLACE_NEEDS_QUOTA: &str =
+    "a job needs quota for its place on an agent that has returned";
+pub(super) const ROOM_GOES_TO_SLOTS: &str = "no later work gets the only room of a waiting slot";
+
+/// Time after a change of the quotas or of the agents in which older offers may still be used.
+const SETTLE_TIME: Millis = Millis::from_secs(30);
+
+/// The history of launches and offers.
+#[derive(Default)]
+pub(super) struct Launches {
+    /// The CPUs of the newest instance of each slot, by its name.
+    granted: BTreeMap<String, i64>,
+    /// The log index of each framework's newest launch.
+    newest: BTreeMap<FrameworkId, u64>,
+    pub(super) last: Moment,
+    /// The offers that have taken the only room of a waiting slot, each with its framework and that slot.
+    suspects: BTreeMap<OfferId, (FrameworkId, String)>,
+}
+
+/// The facts that the checks of launches need from the last snapshot.
+#[derive(Default)]
+pub(super) struct Moment {
+    /// The slots that were overdue.
+    waiting: Vec<String>,
+    working: Vec<AgentId>,
+    /// The least use of each team that has a quota.
+    used: BTreeMap<String, i64>,
+    /// The time for which the quotas, the reservations and the working agents had been the same.
+    steady_for: Millis,
+}
+
+impl Launches {
+    pub(super) fn granted_cpus(&self, slot: SlotName<'_>) -> i64 {
+        self.granted.get(&slot.to_string()).copied().unwrap_or_default()
+    }
+
+    pub(super) fn newest_index(&self, framework: &FrameworkId) -> u64 {
+        self.newest.get(framework).copied().unwrap_or_default()
+    }
+}
+
+impl Moment {
+    pub(super) fn of(snapshot: &Snapshot<'_>, waiting: Vec<String>, deadlines: &mut Deadlines) -> Self {
+        let working: Vec<_> =
+            snapshot.agents.iter().filter(|agent| agent.works).map(|agent| agent.record).collect();
+        let reservations: Vec<_> = working.iter().map(|agent| (&agent.id, agent.converted_at)).collect();
+        let teams: Vec<_> = snapshot.state.quotas().map(|quota| quota.role().as_str()).collect();
+        let limits: Vec<_> = teams.iter().map(|team| snapshot.limit(team)).collect();
+
+        Self {
+            waiting,
+            working: working.iter().map(|agent| agent.id.clone()).collect(),
+            used: teams.iter().map(|team| ((*team).to_owned(), snapshot.least_use(team))).collect(),
+            steady_for: deadlines.elapsed(("accounts", reservations, limits)),
+        }
+    }
+}
+
+/// Follows and checks a command that was just applied.
+pub(super) fn check(world: &mut World, command: &Command, outcome: &Outcome) -> Vec<Violation> {
+    let state = &world.master.state;
+    let framework = match (command, outcome) {
+        (Command::AcceptOffers(accept), _) => Some(accept.framework.clone()),
+        (Command::StepStack(step), Outcome::Done) if !step.launches.is_empty() => {
+            state.stack(&step.stack).map(|stack| stack.framework.clone())
+        }
+        _ => None,
+    };
+    let violations = framework.map(|framework| check_launches(world, &framework)).unwrap_or_default();
+
+    if let Command::IssueOffers(issued) = command
+        && !world.promises.launches.last.waiting.is_empty()
+    {
+        let suspects = suspect_offers(&Snapshot::take(world), &issued.items);
+        world.promises.launches.suspects.extend(suspects);
+    }
+    if matches!(command, Command::ChangeStack(_) | Command::StepStack(_)) {
+        forget_removed_slots(world);
+    }
+    let state = &world.master.state;
+    world.promises.launches.suspects.retain(|offer, _| state.offer(offer).is_some());
+    violations
+}
+
+fn forget_removed_slots(world: &mut World) {
+    let mut present = BTreeSet::new();
+    for stack in world.master.state.stacks().filter(|stack| has_services(stack)) {
+        for (service, record) in &stack.services {
+            let names =
+                record.slots.keys().map(|id| SlotName { stack: &stack.name, service, number: id.number });
+            present.extend(names.map(|name| name.to_string()));
+        }
+    }
+    world.promises.launches.granted.retain(|name, _| present.contains(name));
+}
+
+fn check_launches(world: &mut World, framework: &FrameworkId) -> Vec<Violation> {
+    let state = &world.master.state;
+    let index = world.master.index;
+    let tasks: Vec<&Task> = state.tasks_of(framework).filter(|task| task.launch.index == index).collect();
+    let Some(role) = tasks.first().map(|task| task.role.clone()) else { return Vec::new() };
+
+    let launches = &mut world.promises.launches;
+    launches.newest.insert(framework.clone(), index);
+    let is_of_service = state.stack_of(framework).is_some_and(|stack| has_services(stack));
+    let mut is_new_work = false;
+    for task in tasks {
+        let cpus = task.spec.resources.size_of("cpus").0;
+        let slot = SlotName::of(&task.spec.id).filter(|_| is_of_service);
+        let granted = slot.and_then(|slot| launches.granted.insert(slot.to_string(), cpus));
+        is_new_work |= granted.is_none() && Size::unreserved(&task.spec.resources).cpus > 0;
+    }
+
+    // An erratic scheduler may use an offer of any age.
+    let is_prompt = world.works.contains_key(framework) || is_of_service;
+    let has_limit =
+        state.quota(&Role::from(role.top_level())).is_some() && launches.last.steady_for > SETTLE_TIME;
+    let checks_limit = is_new_work && is_prompt && has_limit && !role.is_preemptible();
+    if !checks_limit && launches.suspects.is_empty() {
+        return Vec::new();
+    }
+
+    let snapshot = Snapshot::take(world);
+    let mut violations = Vec::from_iter(check_suspects(&snapshot, framework));
+    if checks_limit {
+        violations.extend(check_limit(&snapshot, framework, role.top_level()));
+    }
+    violations
+}
+
+fn check_limit(snapshot: &Snapshot<'_>, framework: &FrameworkId, team: &str) -> Option<Violation> {
+    let limit = snapshot.limit(team)?;
+    let used = snapshot.least_use(team);
+    // A job's next attempt uses the place that its slot has kept.
+    if snapshot
+        .world
+        .promises
+        .launches
+        .last
+        .used
+        .get(team)
+        .is_some_and(|before| *before > limit && used <= *before)
+    {
+        return None;
+    }
+
+    // An offer from before the return of an agent could not know of its tasks.
+    let earlier = &snapshot.world.promises.launches.last.working;
+    let returned: Vec<_> =
+        snapshot.agents.iter().filter(|agent| agent.works && !earlier.contains(&agent.record.id)).collect();
+    let is_new_launch =
+        |task: &Task| task.framework == *framework && task.launch.index == snapshot.world.master.index;
+    let is_on_returned = returned.iter().any(|agent| agent.tasks().any(is_new_launch));
+
+    let promise = if is_on_returned && used > limit {
+        RETURNED_PLACE_NEEDS_QUOTA
+    } else if !returned.is_empty() {
+        return None;
+    } else if used > limit {
+        LIMITS_HOLD
+    } else if used + snapshot.displaced_cpus(team) > limit {
+        SLOTS_KEEP_THEIR_QUOTA
+    } else {
+        return None;
+    };
+    Some(Violation::new(promise, format!("a launch of {framework}")))
+}
+
+/// Finds the new offers without which a waiting slot would have room.
+fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (FrameworkId, String))> {
+    let mut suspects = Vec::new();
+    for slot in waiting_slots(snapshot) {
+        let holds = snapshot.holds_of_others(&slot.stack.framework);
+        let has_quota = slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus, &holds);
+        if !has_quota || !snapshot.guarantees_allow(slot.team(), slot.size.cpus, &holds) {
+            continue;
+        }
+
+        for agent in snapshot.candidates(slot) {
+            let offers = agent.record.offers.iter().filter_map(|offer| snapshot.state.offer(offer));
+            for offer in offers.filter(|offer| is_among(offer, new) && comes_later(snapshot, offer, slot)) {
+                let taken = agent.offered - Size::unreserved(&offer.resources) + agent.held(&holds);
+                if slot.fits(agent, taken) {
+                    suspects.push((offer.id.clone(), (offer.framework.clone(), slot.name.to_string())));
+                }
+            }
+        }
+    }
+    suspects
+}
+
+fn is_among(offer: &Offer, items: &[OfferItem]) -> bool {
+    let size = Size::unreserved(&offer.resources);
+    items.iter().any(|item| {
+        (&item.framework, &item.agent, Size::unreserved(&item.resources))
+            == (&offer.framework, &offer.agent, size)
+    })
+}
+
+fn waiting_slots<'a, 'b>(snapshot: &'b Snapshot<'a>) -> impl Iterator<Item = &'b SlotFacts<'a>> {
+    let waiting = &snapshot.world.promises.launches.last.waiting;
+    snapshot.slots.iter().filter(|slot| is_empty(snapshot, slot) && waiting.contains(&slot.name.to_string()))
+}
+
+/// Returns true if an offer is for regular work that must not come before a slot.
+fn comes_later(snapshot: &Snapshot<'_>, offer: &Offer, slot: &SlotFacts<'_>) -> bool {
+    let state = snapshot.state;
+    let is_for_service = state.stack_of(&offer.framework).is_some_and(|stack| has_services(stack));
+    if is_for_service || offer.role.is_preemptible() {
+        return false;
+    }
+
+    slot.is_owed || snapshot.priority(offer.role.top_level()) < snapshot.priority(slot.team())
+}
+
+/// Checks whether a launch has used a suspect offer, and has left its slot without room.
+fn check_suspects(snapshot: &Snapshot<'_>, launcher: &FrameworkId) -> Option<Violation> {
+    for (offer, (framework, name)) in &snapshot.world.promises.launches.suspects {
+        let is_used = framework == launcher && snapshot.state.offer(offer).is_none();
+        let mut slots = waiting_slots(snapshot);
+        if is_used && slots.any(|slot| slot.name.to_string() == *name && !snapshot.has_room(slot, &[])) {
+            return Some(Violation::new(ROOM_GOES_TO_SLOTS, format!("{launcher} takes the room of {name}")));
+        }
+    }
+    None
+}

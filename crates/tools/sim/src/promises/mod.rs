@@ -1,0 +1,188 @@
+//! Promises with deadlines, from a user's view.
+//!
+//! Once a second, the simulator takes a [`Snapshot`]: the room on each agent, the use of each team, and the
+//! work that waits. Each promise is a condition on that snapshot which must not last too long, such as "this
+//! slot is empty although it has room". A deadline therefore runs only while its preconditions hold, during
+//! the faults as well as after them.
+//!
+//! The checks read the records that users see, and know which machines really work. They do their own
+//! arithmetic, and call no code that decides. Where the rules leave a choice, they assume the least favorable
+//! one for the waiting work.
+//!
+//! A promise is split by the obstacle that should not count, such as the team's limit. A known fault then
+//! sets aside only its own case.
+
+mod launches;
+mod replacements;
+mod room;
+mod slots;
+mod snapshot;
+mod status;
+mod work;
+
+use std::{
+    collections::BTreeMap,
+    hash::{DefaultHasher, Hash, Hasher},
+};
+
+use mesarch_state::{
+    Command, Outcome,
+    command::{ServiceAction, StepStack},
+};
+use mesarch_types::Millis;
+
+use self::snapshot::Snapshot;
+use crate::{
+    coverage::Situation,
+    event::Event,
+    invariants::{self, Violation},
+    world::{self, World},
+};
+
+/// The promises that today's rules break. A random run reports their violations, and goes on.
+///
+/// Each has a scenario in `tests/findings` that must violate it. The commit that repairs a fault removes its
+/// promise from this list, and keeps the scenario.
+pub const SET_ASIDE: &[&str] = &[
+    launches::ROOM_GOES_TO_SLOTS,
+    launches::RETURNED_PLACE_NEEDS_QUOTA,
+    launches::SLOTS_KEEP_THEIR_QUOTA,
+    slots::OWED_SLOT_IGNORES_LIMIT,
+    slots::QUOTA_COUNTS_ONCE,
+    slots::SLOT_IGNORES_SIBLINGS,
+    slots::SLOT_PASSES_HOLDS,
+    replacements::UPDATE_IGNORES_LIMIT,
+    replacements::DRAIN_IGNORES_LIMIT,
+    slots::HUNG_FRAMEWORKS_DELAY_LITTLE,
+    slots::OFFERS_LEAVE_HEADROOM,
+    work::HOLD_ENDS,
+    work::HOPELESS_HOLDS_YIELD,
+    status::STUCK_DRAIN_IS_NAMED,
+    status::DELAYED_START_IS_NAMED,
+    status::GOOD_MOMENT_HIDES_NOTHING,
+    status::TAKEN_PORT_IS_NAMED,
+    status::PREDECESSOR_EXISTS,
+    invariants::ONE_WRITER_AFTER_REMOVAL,
+    world::INDEX_MATCHES_AFTER_RESTORE,
+];
+
+/// Interval between two snapshots.
+const INTERVAL: Millis = Millis::from_secs(1);
+
+/// The memory of the checks.
+#[derive(Default)]
+pub(crate) struct Promises {
+    /// The start of each condition that held in the last snapshot, by the hash of its subject.
+    conditions: BTreeMap<u64, Millis>,
+    launches: launches::Launches,
+    /// The time of the last fault or request, or of the last start of a task that never ends.
+    last_disturbance: Millis,
+}
+
+impl Promises {
+    pub(crate) fn disturbed(&mut self, now: Millis) {
+        self.last_disturbance = now;
+    }
+
+    /// Forgets the launches, because the restored masters do not know them either.
+    pub(crate) fn restored(&mut self) {
+        self.launches = launches::Launches::default();
+    }
+}
+
+/// The clocks of all conditions during the checks of one snapshot. A clock stops, and later starts from zero,
+/// if no check names its subject.
+struct Deadlines {
+    now: Millis,
+    earlier: BTreeMap<u64, Millis>,
+    running: BTreeMap<u64, Millis>,
+    violations: Vec<Violation>,
+}
+
+impl Deadlines {
+    /// Records that a condition holds. Returns the time for which it has held without a break.
+    fn elapsed(&mut self, subject: impl Hash) -> Millis {
+        let mut hasher = DefaultHasher::new();
+        subject.hash(&mut hasher);
+        let key = hasher.finish();
+
+        let since = self.earlier.get(&key).copied().unwrap_or(self.now);
+        self.running.insert(key, since);
+        self.now.saturating_sub(since)
+    }
+
+    /// Records that a promise is due. It is violated once that has lasted for more than `seconds`.
+    fn expect(&mut self, promise: &'static str, seconds: u64, subject: impl Hash + std::fmt::Debug) {
+        // One report is enough, however long the violation lasts.
+        let limit = Millis::from_secs(seconds);
+        let elapsed = self.elapsed((promise, seconds, &subject));
+        if elapsed == limit.saturating_add(INTERVAL) {
+            self.violations.push(Violation::new(promise, format!("{subject:?}, for {seconds} s")));
+        }
+    }
+}
+
+impl World {
+    /// Checks all deadlines. None runs without a leader.
+    pub(crate) fn observe(&mut self) {
+        self.at(self.now.saturating_add(INTERVAL), Event::Observe);
+        let earlier = std::mem::take(&mut self.promises.conditions);
+        if self.master.leader.is_none() {
+            return;
+        }
+
+        let mut deadlines =
+            Deadlines { now: self.now, earlier, running: BTreeMap::new(), violations: Vec::new() };
+        let snapshot = Snapshot::take(self);
+        let waiting = slots::check(&snapshot, &mut deadlines);
+        replacements::check(&snapshot, &mut deadlines);
+        work::check(&snapshot, &mut deadlines);
+        status::check(&snapshot, &mut deadlines);
+        let moment = launches::Moment::of(&snapshot, waiting, &mut deadlines);
+
+        let is_new = |hold: &&snapshot::Hold<'_>| {
+            deadlines.elapsed(("hold", hold.framework, hold.since)) == Millis::ZERO
+        };
+        let new_holds: Vec<_> = snapshot.holds.iter().filter(is_new).map(|hold| hold.precedence).collect();
+        for precedence in new_holds {
+            self.coverage.count_hold(precedence);
+        }
+
+        self.promises.launches.last = moment;
+        self.promises.conditions = deadlines.running;
+        self.report_broken_promises(deadlines.violations);
+    }
+
+    /// Checks the promises about offers and launches after a command.
+    pub(crate) fn check_command(&mut self, command: &Command, outcome: &Outcome) {
+        if let (Command::StepStack(step), Outcome::Done) = (command, outcome) {
+            self.count_actions(step);
+            self.watch.note(invariants::check_gangs(&self.master.state, &self.works, step));
+        }
+
+        let violations = launches::check(self, command, outcome);
+        self.report_broken_promises(violations);
+    }
+
+    fn count_actions(&mut self, step: &StepStack) {
+        for (_, action) in &step.actions {
+            match action {
+                ServiceAction::SetWait(_, Some(reason)) => self.coverage.count_wait(*reason),
+                ServiceAction::RollBack(_) => self.coverage.count(Situation::AutomaticRollback),
+                _ => {}
+            }
+        }
+    }
+
+    fn report_broken_promises(&mut self, violations: Vec<Violation>) {
+        for violation in violations {
+            let what = format!("{}\n{}", violation.what, self.describe());
+            self.watch.note(Err(Violation { what, ..violation }));
+        }
+    }
+
+    /// Describes the agents, the teams and the waiting work, for the message of a failure.
+    pub(crate) fn describe(&self) -> String {
+        Snapshot::take(self).to_string()
+    }
+}

@@ -1,0 +1,137 @@
+//! A rollout or a drain that has room and healthy instances completes.
+//!
+//! The subject of each deadline lists the present tasks, so any progress restarts its clock.
+
+use mesarch_state::model::{Task, stack::Location};
+use mesarch_types::TaskId;
+
+use super::{
+    Deadlines,
+    slots::{is_stated_delay, obstacle},
+    snapshot::{AgentFacts, SlotFacts, Snapshot},
+};
+
+const ROLLOUT_PROCEEDS: &str = "a rollout with room and healthy instances proceeds";
+pub(super) const UPDATE_IGNORES_LIMIT: &str = "an update that has begun does not wait for its team's limit";
+const DRAIN_PROCEEDS: &str = "a drain with room and healthy instances proceeds";
+pub(super) const DRAIN_IGNORES_LIMIT: &str = "a drain does not wait for a team's limit";
+
+/// The time for one step: offers expire, an instance becomes stable, and another one stops.
+const STEP_SECONDS: u64 = 50;
+
+pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
+    for slots in snapshot.services() {
+        if !slots.iter().all(|slot| is_healthy(snapshot, slot)) {
+            continue;
+        }
+
+        if slots[0].service.rollout.phase.is_active() {
+            check_rollout(snapshot, slots, deadlines);
+        } else {
+            check_moves(snapshot, slots, deadlines);
+        }
+    }
+
+    for agent in
+        snapshot.agents.iter().filter(|agent| agent.works && agent.record.administration.is_draining())
+    {
+        check_end_of_drain(snapshot, agent, deadlines);
+    }
+}
+
+/// Returns true if a slot has instances, and all of them serve on agents that work.
+fn is_healthy(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let serves = |task: &&Task| snapshot.agent(&task.agent).is_some_and(|agent| agent.serves(&task.spec.id));
+    slot.is_managed()
+        && !is_stated_delay(slot.wait())
+        && !slot.tasks.is_empty()
+        && slot.tasks.iter().all(serves)
+}
+
+fn task_ids<'a>(slots: &[SlotFacts<'a>]) -> Vec<&'a TaskId> {
+    slots.iter().flat_map(|slot| &slot.tasks).map(|task| &task.spec.id).collect()
+}
+
+fn check_rollout(snapshot: &Snapshot<'_>, slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) {
+    let first = &slots[0];
+    let is_updated = |slot: &&SlotFacts<'_>| {
+        let mut instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
+        instances.any(|instance| instance.fingerprint == slot.spec.template.fingerprint)
+    };
+    let (updated, outdated): (Vec<_>, Vec<_>) = slots.iter().partition(is_updated);
+
+    // The scheduler chooses the next slot.
+    if !outdated.iter().all(|slot| may_move(snapshot, slot)) {
+        return;
+    }
+
+    let has_spare_slot = !updated.is_empty() && outdated.iter().all(|slot| slot.is_owed);
+    let promise = if outdated.iter().all(|slot| limit_allows(snapshot, slot)) {
+        ROLLOUT_PROCEEDS
+    } else if has_spare_slot {
+        UPDATE_IGNORES_LIMIT
+    } else {
+        return;
+    };
+    expect_step(snapshot, promise, first, task_ids(slots), deadlines);
+}
+
+/// Checks the instances of one service that must leave a draining agent.
+fn check_moves(snapshot: &Snapshot<'_>, slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) {
+    let leaving: Vec<_> = slots.iter().filter(|slot| must_move(snapshot, slot)).collect();
+    if leaving.is_empty() || !leaving.iter().all(|slot| may_move(snapshot, slot) && slot.is_owed) {
+        return;
+    }
+
+    let has_quota = leaving.iter().all(|slot| limit_allows(snapshot, slot));
+    let promise = if has_quota { DRAIN_PROCEEDS } else { DRAIN_IGNORES_LIMIT };
+    expect_step(snapshot, promise, leaving[0], task_ids(slots), deadlines);
+}
+
+fn expect_step(
+    snapshot: &Snapshot<'_>,
+    promise: &'static str,
+    slot: &SlotFacts<'_>,
+    tasks: Vec<&TaskId>,
+    deadlines: &mut Deadlines,
+) {
+    let is_plain = promise == ROLLOUT_PROCEEDS || promise == DRAIN_PROCEEDS;
+    let promise = if is_plain { obstacle(snapshot, slot).unwrap_or(promise) } else { promise };
+    deadlines.expect(promise, STEP_SECONDS, (tasks, slot.service.revision, snapshot.state.term()));
+}
+
+/// Returns true if a slot has an instance on a draining agent, and could run on another one.
+pub(super) fn must_move(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let mut agents = slot.tasks.iter().filter_map(|task| snapshot.agent(&task.agent));
+    !is_bound(slot) && agents.any(|agent| agent.record.administration.is_draining())
+}
+
+fn is_bound(slot: &SlotFacts<'_>) -> bool {
+    slot.spec.is_global || slot.locations.iter().any(|location| !matches!(location, Location::Shared(_)))
+}
+
+fn may_move(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let holds = snapshot.holds_of_others(&slot.stack.framework);
+    snapshot.has_room(slot, &holds) && snapshot.guarantees_allow(slot.team(), slot.size.cpus, &holds)
+}
+
+fn limit_allows(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    snapshot.limit_allows(slot.team(), slot.size.cpus, &snapshot.holds_of_others(&slot.stack.framework))
+}
+
+/// A drain kills the tasks of frameworks, and then the instances that cannot move. It lets jobs finish.
+fn check_end_of_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines: &mut Deadlines) {
+    let must_stop = |task: &Task| {
+        let slot =
+            snapshot.slots.iter().find(|slot| slot.tasks.iter().any(|own| own.spec.id == task.spec.id));
+        match slot {
+            Some(slot) => slot.is_managed() && is_bound(slot) && !slot.service.rollout.phase.is_active(),
+            None => snapshot.state.stack_of(&task.framework).is_none(),
+        }
+    };
+
+    let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
+    if !tasks.is_empty() && agent.tasks().all(must_stop) {
+        deadlines.expect(DRAIN_PROCEEDS, STEP_SECONDS, (tasks, snapshot.state.term()));
+    }
+}

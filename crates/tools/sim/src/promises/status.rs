@@ -1,0 +1,202 @@
+//! `mesarch status` is honest: it names what is down or stuck, and the reason of each wait is true.
+
+use mesarch_cluster_view::{AgentHealth, Health, View};
+use mesarch_proto::cluster::Problem;
+use mesarch_state::{
+    Published,
+    model::stack::{Location, WaitReason},
+};
+use mesarch_types::{Millis, acl::Permissions};
+
+use super::{
+    Deadlines,
+    replacements::must_move,
+    room::Size,
+    snapshot::{AgentFacts, SlotFacts, Snapshot},
+};
+use crate::{
+    convert::{Program, SlotName},
+    host::Host,
+    invariants::Violation,
+    process::Process,
+    scenario::BROKEN,
+};
+
+pub(super) const DELAYED_START_IS_NAMED: &str =
+    "status names each new service that has not started for a minute";
+pub(super) const GOOD_MOMENT_HIDES_NOTHING: &str = "one good moment does not hide an outage from status";
+const OUTAGE_IS_NAMED: &str = "status names each service that has been down for a minute";
+pub(super) const STUCK_DRAIN_IS_NAMED: &str = "status names each drain that has been stuck for a minute";
+const REASON_IS_TRUE: &str = "the reason of a wait is true";
+pub(super) const TAKEN_PORT_IS_NAMED: &str = "a slot that lacks only its port says so";
+pub(super) const PREDECESSOR_EXISTS: &str = "a slot waits only for a predecessor that exists";
+
+/// A minute, and the time in which the masters notice a silent agent.
+const REPORT_AFTER: Millis = Millis::from_secs(80);
+/// Interval between two readings of the status while something is down or stuck.
+const READ_EVERY: Millis = Millis::from_secs(20);
+/// Time for which a reason may be outdated.
+const OUTDATED_SECONDS: u64 = 30;
+/// The wait after repeated stalls.
+const STALL_SECONDS: u64 = 300;
+
+pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
+    for slots in snapshot.services() {
+        check_outage(snapshot, &slots[0], deadlines);
+    }
+    for agent in snapshot.agents.iter().filter(|agent| agent.works) {
+        check_drain(snapshot, agent, deadlines);
+    }
+    for slot in snapshot.slots.iter().filter(|slot| slot.is_managed()) {
+        check_reason(snapshot, slot, deadlines);
+    }
+}
+
+fn is_time_to_read(elapsed: Millis) -> bool {
+    elapsed >= REPORT_AFTER && elapsed.0.is_multiple_of(READ_EVERY.0)
+}
+
+/// The problems that an administrator sees.
+fn problems(snapshot: &Snapshot<'_>) -> Vec<Problem> {
+    let world = snapshot.world;
+    let published = Published { state: snapshot.state.clone(), index: world.master.index };
+    let agents = AgentHealth { conditions: world.agent_conditions(), leader_has_shortage: false };
+    let health =
+        Health { now_ms: world.wall().0, leader: Some(1), failures_tolerated: Some(1), ..Health::default() };
+    View::new(&published, &Permissions::all(), &agents, world.wall(), None).problems(&health)
+}
+
+fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut Deadlines) {
+    let SlotName { stack, service, .. } = slot.name;
+    let mut processes = snapshot.world.hosts.iter().flat_map(|host| host.processes.values());
+    let is_up = |process: &Process| {
+        let name = process.serving_instance().and_then(SlotName::of);
+        let is_broken = process.running_instance().is_some_and(|(_, program)| program.command == BROKEN);
+        name.is_some_and(|name| (name.stack, name.service) == (stack, service)) && !is_broken
+    };
+    if slot.stack.is_removing_service(service) || processes.any(is_up) {
+        return;
+    }
+
+    if is_time_to_read(deadlines.elapsed(("down", stack, service, snapshot.state.term()))) {
+        let problems = problems(snapshot);
+        let is_named =
+            |problem: &Problem| problem.ids.iter().any(|id| id == stack) && problem.cause.contains(service);
+        // A paused stack is named as a whole.
+        let is_paused = slot.stack.pause.is_some()
+            && problems.iter().any(|problem| problem.ids.iter().any(|id| id == stack));
+        if !problems.iter().any(is_named) && !is_paused {
+            let promise = if had_good_moment(snapshot, slot) {
+                GOOD_MOMENT_HIDES_NOTHING
+            } else if slot.service.has_been_ready {
+                OUTAGE_IS_NAMED
+            } else {
+                DELAYED_START_IS_NAMED
+            };
+            deadlines.violations.push(silence(promise, &format!("{stack}/{service}"), &problems));
+        }
+    }
+}
+
+/// Returns true if the masters may have taken a service for ready during its outage: between two crashes, or
+/// when its agent returned.
+fn had_good_moment(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let specs = slot.stack.revisions.values().filter_map(|revision| revision.services.get(slot.name.service));
+    let mut programs = specs.filter_map(|spec| Program::of(&spec.template.task));
+    let is_recent = |since| snapshot.world.cluster_time().saturating_sub(since) <= Millis::from_secs(60);
+    programs.any(|program| program.command == BROKEN) || slot.service.outage_since.is_some_and(is_recent)
+}
+
+/// A drain is stuck if an instance that must move has no successor.
+fn check_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines: &mut Deadlines) {
+    let id = &agent.record.id;
+    let is_stuck =
+        |slot: &SlotFacts<'_>| must_move(snapshot, slot) && slot.tasks.iter().all(|task| task.agent == *id);
+    if !agent.record.administration.is_draining() || !snapshot.slots.iter().any(is_stuck) {
+        return;
+    }
+
+    let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
+    if is_time_to_read(deadlines.elapsed(("drain", id, tasks, snapshot.state.term()))) {
+        let problems = problems(snapshot);
+        if !problems.iter().any(|problem| problem.ids.contains(&id.to_string())) {
+            deadlines.violations.push(silence(STUCK_DRAIN_IS_NAMED, &agent.record.spec.hostname, &problems));
+        }
+    }
+}
+
+fn silence(promise: &'static str, subject: &str, problems: &[Problem]) -> Violation {
+    let causes: Vec<_> = problems.iter().map(|problem| &problem.cause).collect();
+    Violation::new(promise, format!("{subject} is not among the problems {causes:?}"))
+}
+
+fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut Deadlines) {
+    let Some((reason, since)) = slot.record.wait else { return };
+    let subject = (slot.name, format!("{reason:?}"), since, snapshot.state.term());
+    let holds = snapshot.holds_of_others(&slot.stack.framework);
+    let mut candidates = snapshot.candidates(slot);
+
+    let is_false = match reason {
+        WaitReason::RestartDelay => {
+            let longest = slot.spec.restart.backoff_max.max(slot.spec.restart.delay);
+            return deadlines.expect(REASON_IS_TRUE, longest.0 / 1000 + OUTDATED_SECONDS, subject);
+        }
+        WaitReason::Stalls => {
+            let subject = (subject, slot.record.stalls.map(|stalls| stalls.count));
+            return deadlines.expect(REASON_IS_TRUE, STALL_SECONDS + OUTDATED_SECONDS, subject);
+        }
+        WaitReason::Predecessor if !may_have_predecessor(snapshot, slot) => {
+            return deadlines.expect(PREDECESSOR_EXISTS, OUTDATED_SECONDS, subject);
+        }
+        WaitReason::Unreachable | WaitReason::Survey => snapshot.all_agents_work(),
+        WaitReason::NoAgent | WaitReason::Constraints => candidates.next().is_some(),
+        WaitReason::Volume => {
+            let is_shared = |location: &&Location| matches!(location, Location::Shared(_));
+            candidates.next().is_some() && !slot.has_new_data && !slot.locations.iter().any(is_shared)
+        }
+        WaitReason::Resources if snapshot.has_room(slot, &holds) => is_free_to_take_room(snapshot, slot),
+        WaitReason::Resources => {
+            // The port of another replica makes an agent unsuitable, like a constraint.
+            let is_sibling =
+                |other: SlotName<'_>| (other.stack, other.service) == (slot.name.stack, slot.name.service);
+            let lacks_only_port = candidates.any(|agent| {
+                slot.has_amounts(agent, agent.held(&holds))
+                    && !slot.has_port(agent)
+                    && !agent.occupants.iter().any(|occupant| occupant.slot.is_some_and(is_sibling))
+            });
+            if lacks_only_port && is_free_to_take_room(snapshot, slot) {
+                deadlines.expect(TAKEN_PORT_IS_NAMED, OUTDATED_SECONDS, subject);
+            }
+            return;
+        }
+        WaitReason::Ports | WaitReason::LimitPerAgent => {
+            candidates.any(|agent| slot.fits(agent, Size::default())) && is_free_to_take_room(snapshot, slot)
+        }
+        WaitReason::Quota => snapshot.limit_allows(slot.team(), slot.size.cpus, &holds),
+        _ => false,
+    };
+    if is_false {
+        deadlines.expect(REASON_IS_TRUE, OUTDATED_SECONDS, subject);
+    }
+}
+
+/// Returns true if neither a guarantee nor another slot of the stack may need the free room.
+fn is_free_to_take_room(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let holds = snapshot.holds_of_others(&slot.stack.framework);
+    let mut siblings = snapshot.slots.iter().filter(|other| other.name.stack == slot.name.stack);
+    snapshot.guarantees_allow(slot.team(), slot.size.cpus, &holds)
+        && siblings.all(|other| other.wait() != Some(WaitReason::Offer))
+}
+
+/// Returns true if the masters cannot know that all earlier instances of a slot have ended.
+fn may_have_predecessor(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let has_unreported_end =
+        slot.record.last_end.as_ref().is_some_and(|end| snapshot.agent(&end.agent).is_none());
+    // Another service of the stack may have written the same data.
+    let mut instances = snapshot.world.hosts.iter().flat_map(Host::instances);
+    let has_process = instances.any(|(task, program)| {
+        let name = SlotName::of_instance(task);
+        name.stack == slot.name.stack && (name.service == slot.name.service || !program.mounts.is_empty())
+    });
+    has_unreported_end || has_process || !slot.service.instances.is_empty()
+}

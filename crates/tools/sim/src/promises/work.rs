@@ -1,0 +1,239 @@
+//! Jobs and frameworks get the room that is idle, and holds keep only what they need.
+
+use std::sync::Arc;
+
+use mesarch_state::model::stack::{Slot, SlotId};
+use mesarch_types::{FrameworkId, Millis, Role};
+
+use super::{
+    Deadlines,
+    room::Size,
+    slots::{is_stated_delay, obstacle_in_offers},
+    snapshot::{AgentFacts, Hold, Occupant, Snapshot},
+};
+use crate::scenario::{OfferAnswer, Work};
+
+const WORK_STARTS: &str = "all work that fits starts";
+const HOLD_STAYS_WITHIN_LIMIT: &str = "a hold keeps no more idle than its team's unused limit";
+pub(super) const HOPELESS_HOLDS_YIELD: &str = "a hold that waits for old tasks keeps no room idle";
+pub(super) const HOLD_ENDS: &str = "a hold ends within three times the wait before it";
+const NOBODY_STARVES: &str = "small tasks do not starve a large one";
+const LAUNCH_ARRIVES: &str = "each launch reaches its agent";
+
+/// The deadline for work that fits.
+const START_SECONDS: u64 = 60;
+/// The least time for which a hold may wait for a task.
+const PATIENCE_MIN: Millis = Millis::from_secs(60);
+/// An agent keeps a launch back for up to a minute while victims end.
+const ARRIVAL_SECONDS: u64 = 90;
+
+/// A job or a framework that waits for room.
+struct Claim<'a> {
+    framework: &'a FrameworkId,
+    work: &'a Work,
+    role: Role,
+    size: Size,
+    /// Number of tasks that must start together.
+    tasks: i64,
+}
+
+pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
+    let claims = claims(snapshot);
+    for claim in &claims {
+        check_start(snapshot, claim, deadlines);
+        check_starvation(snapshot, claim, &claims, deadlines);
+    }
+
+    for hold in &snapshot.holds {
+        check_end_of_hold(snapshot, hold, deadlines);
+    }
+
+    for agent in snapshot.agents.iter().filter(|agent| agent.works) {
+        for task in agent.tasks().filter(|task| !task.reported) {
+            deadlines.expect(
+                LAUNCH_ARRIVES,
+                ARRIVAL_SECONDS,
+                (&task.spec.id, task.launch, snapshot.state.term()),
+            );
+        }
+    }
+}
+
+fn claims<'a>(snapshot: &Snapshot<'a>) -> Vec<Claim<'a>> {
+    let waiting =
+        snapshot.world.works.iter().filter(|(framework, work)| is_waiting(snapshot, framework, work));
+    let claim = |(framework, work): (&'a FrameworkId, &'a Work)| Claim {
+        framework,
+        work,
+        role: Role::from(work.role),
+        size: Size::of(&work.size()),
+        tasks: if work.is_gang { work.tasks.into() } else { 1 },
+    };
+    waiting.map(claim).collect()
+}
+
+fn is_waiting(snapshot: &Snapshot<'_>, framework: &FrameworkId, work: &Work) -> bool {
+    if !work.is_stack() {
+        let mut schedulers = snapshot.world.schedulers.iter();
+        let Some(scheduler) = schedulers.find(|scheduler| scheduler.id.as_ref() == Some(framework)) else {
+            return false;
+        };
+        let stream = snapshot.world.master.streams.get(framework);
+        return stream.is_some_and(|stream| !stream.cut)
+            && !scheduler.has_exited
+            && !matches!(work.answer, OfferAnswer::Keep | OfferAnswer::DeclineAndRevive)
+            && scheduler.backlog.as_ref().is_some_and(|backlog| backlog.wants_offers());
+    }
+
+    let Some(stack) = snapshot.state.stack_of(framework).filter(|_| work.is_job()) else { return false };
+    let Some(job) = stack.services.get(work.name) else { return false };
+    if stack.pause.is_some() || stack.is_removing {
+        return false;
+    }
+    if job.runs.is_empty() {
+        return true;
+    }
+
+    let mut slots = job.slots.iter().filter(|(_, slot)| !slot.is_complete).peekable();
+    let is_due = |(id, slot): (&SlotId, &Arc<Slot>)| {
+        let mut instances = job.instances.values().filter(|instance| !instance.is_given_up());
+        !is_stated_delay(slot.wait.map(|(reason, _)| reason))
+            && !instances.any(|instance| instance.slot == *id)
+    };
+    if work.is_gang { slots.peek().is_some() && slots.all(is_due) } else { slots.any(is_due) }
+}
+
+impl Claim<'_> {
+    fn team(&self) -> &str {
+        self.role.top_level()
+    }
+
+    fn cpus(&self) -> i64 {
+        self.size.cpus * self.tasks
+    }
+
+    /// Returns true if the tasks fit into the room that `room_of` returns for each agent.
+    fn fits<'a>(&self, snapshot: &Snapshot<'a>, room_of: impl Fn(&AgentFacts<'a>) -> Size) -> bool {
+        // Only stacks and the users of GPUs are offered agents that have GPUs.
+        let may_use_gpus = self.work.is_stack() || self.work.gpus > 0;
+        let agents =
+            snapshot.open_agents().filter(|agent| may_use_gpus || agent.host.total.size_of("gpus").is_zero());
+        agents.map(|agent| self.size.count_in(room_of(agent), self.tasks)).sum::<i64>() >= self.tasks
+    }
+
+    /// Returns true if room and quotas allow the claim beside these holds.
+    fn may_start<'a>(&self, snapshot: &Snapshot<'a>, holds: &[&Hold<'a>]) -> bool {
+        if self.role.is_preemptible() {
+            let borrowed = |agent: &AgentFacts<'a>| agent.occupied(|occupant| occupant.role.is_preemptible());
+            // Half of the ports are never lent.
+            let kept = |agent: &AgentFacts<'a>| Size {
+                ports: Size::unreserved(&agent.host.total).ports / 2,
+                ..Size::default()
+            };
+            return self.fits(snapshot, |agent| agent.free - borrowed(agent) - kept(agent));
+        }
+
+        self.fits(snapshot, |agent| agent.free - agent.held(holds))
+            && snapshot.limit_allows(self.team(), self.cpus(), holds)
+            && snapshot.guarantees_allow(self.team(), self.cpus(), holds)
+    }
+
+    /// Returns true if the policy surely puts this claim before another one.
+    fn precedes(&self, snapshot: &Snapshot<'_>, other: &Self) -> bool {
+        let has_tasks = |claim: &Self| snapshot.state.tasks_of(claim.framework).next().is_some();
+        if snapshot.state.policy() == "random" || has_tasks(self) || !has_tasks(other) {
+            return false;
+        }
+
+        let priority = snapshot.priority(self.team()).cmp(&snapshot.priority(other.team()));
+        self.role == other.role
+            || priority.is_gt()
+            || (priority.is_eq() && snapshot.greatest_use(self.team()) == 0)
+    }
+
+    /// Changes with each launch of the claim's work, and with each leader.
+    fn subject<'a>(&'a self, snapshot: &Snapshot<'_>) -> (&'a str, u64, u64) {
+        let newest_launch = snapshot.world.promises.launches.newest_index(self.framework);
+        (self.work.name, newest_launch, snapshot.state.term())
+    }
+}
+
+fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut Deadlines) {
+    let all_holds = snapshot.holds_of_others(claim.framework);
+    let mut within_limit = all_holds.clone();
+    within_limit.retain(|hold| hold.is_for_service || has_unused_limit(snapshot, hold));
+    let mut promising = within_limit.clone();
+    promising.retain(|hold| has_suitable_agents(snapshot, hold));
+    if !claim.may_start(snapshot, &promising) {
+        return;
+    }
+
+    let promise = if !claim.may_start(snapshot, &within_limit) {
+        HOPELESS_HOLDS_YIELD
+    } else if !claim.may_start(snapshot, &all_holds) {
+        HOLD_STAYS_WITHIN_LIMIT
+    } else {
+        obstacle_in_offers(snapshot, claim.team(), claim.cpus(), &all_holds).unwrap_or(WORK_STARTS)
+    };
+    deadlines.expect(promise, START_SECONDS, claim.subject(snapshot));
+}
+
+fn has_unused_limit(snapshot: &Snapshot<'_>, hold: &Hold<'_>) -> bool {
+    let team = hold.role.top_level();
+    snapshot.limit(team).is_none_or(|limit| snapshot.least_use(team) < limit)
+}
+
+/// Returns true if a hold has room once the tasks have ended that are younger than its patience. A task is
+/// expected to run as long again as it has.
+fn has_suitable_agents(snapshot: &Snapshot<'_>, hold: &Hold<'_>) -> bool {
+    let waited = snapshot.world.cluster_time().saturating_sub(hold.waits_since);
+    let patience = Millis(waited.0 / 2).max(PATIENCE_MIN);
+    let ends_in_time = |occupant: &Occupant<'_>| {
+        !occupant.role.is_preemptible() && occupant.slot.is_none() && occupant.age <= patience
+    };
+
+    let mut agents = hold.places.iter().filter_map(|id| snapshot.agent(id));
+    agents.all(|agent| (agent.free + agent.occupied(ends_in_time)).contains(hold.claim_on(&agent.record.id)))
+}
+
+fn check_end_of_hold(snapshot: &Snapshot<'_>, hold: &Hold<'_>, deadlines: &mut Deadlines) {
+    let others = snapshot.holds_of_others(hold.framework);
+    let mut agents = hold.places.iter().map(|id| snapshot.agent(id));
+    if agents.all(|agent| agent.is_some_and(|agent| agent.is_open && agent.held(&others) == Size::default()))
+    {
+        let waited_seconds = hold.since.saturating_sub(hold.waits_since).0 / 1000;
+        let subject = (hold.framework, hold.since, snapshot.world.promises.last_disturbance);
+        deadlines.expect(HOLD_ENDS, (3 * waited_seconds).max(180), subject);
+    }
+}
+
+/// Checks a claim that comes before all others, and fits beside the tasks that never end.
+fn check_starvation<'a>(
+    snapshot: &Snapshot<'a>,
+    claim: &Claim<'a>,
+    all: &[Claim<'a>],
+    deadlines: &mut Deadlines,
+) {
+    let has_size = claim.work.is_stack() || claim.work.declares_size;
+    let mut rivals =
+        all.iter().filter(|other| other.framework != claim.framework && !other.role.is_preemptible());
+    let is_first = rivals.all(|other| claim.precedes(snapshot, other))
+        && snapshot.slots.iter().all(|slot| slot.wait().is_none());
+    if !has_size || claim.role.is_preemptible() || !is_first {
+        return;
+    }
+
+    let ends = |occupant: &Occupant<'_>| !occupant.role.is_preemptible() && occupant.run_time.is_some();
+    let has_guarantees = snapshot.state.quotas().any(|quota| !quota.guarantees().get("cpus").is_zero());
+    let fits = claim.fits(snapshot, |agent| agent.free + agent.occupied(ends));
+    if !fits || has_guarantees || !snapshot.limit_allows(claim.team(), claim.cpus(), &[]) {
+        return;
+    }
+
+    let occupants = || snapshot.agents.iter().flat_map(|agent| &agent.occupants);
+    let endless =
+        occupants().filter(|occupant| occupant.task.is_some() && occupant.run_time.is_none()).count();
+    let longest_run = occupants().filter_map(|occupant| occupant.run_time).max().unwrap_or_default();
+    let subject = (claim.subject(snapshot), endless, snapshot.world.promises.last_disturbance);
+    deadlines.expect(NOBODY_STARVES, 4 * longest_run.0 / 1000 + 70, subject);
+}

@@ -1,0 +1,80 @@
+//! Runs the scenarios in `tests/findings`. The first line of each names a promise.
+//!
+//! While that promise is set aside, the scenario must violate it. After the repair, the scenario must pass.
+
+use mesarch_sim::{Options, SET_ASIDE, Scenario, run};
+
+/// Number of seeds with which a scenario may look for its violation. Some violations are races.
+const SEEDS_TO_FAIL: u64 = 64;
+/// Number of seeds with which a repaired scenario must pass.
+const SEEDS_TO_PASS: u64 = 4;
+
+macro_rules! findings {
+    ($($name:ident,)*) => {
+        const ALL: &[&str] = &[$(include_str!(concat!("../findings/", stringify!($name), ".ron"))),*];
+        $(
+            #[test]
+            fn $name() {
+                check(include_str!(concat!("../findings/", stringify!($name), ".ron")));
+            }
+        )*
+    };
+}
+
+findings! {
+    blocked_new_service_is_not_named,
+    drain_sticks_at_limit,
+    hold_outlives_demand,
+    hopeless_gangs_leave_cluster_idle,
+    hung_framework_delays_each_slot,
+    large_service_blocks_small_one,
+    lost_quota_counts_twice,
+    new_writer_waits_for_nobody,
+    offers_take_headroom,
+    queue_takes_new_agent,
+    queue_takes_quota_of_lost_instance,
+    restore_counts_port_twice,
+    return_of_agent_hides_outage,
+    returned_place_exceeds_limit,
+    service_waits_behind_hold_of_job,
+    service_waits_for_its_own_quota,
+    stuck_drain_is_not_named,
+    taken_port_is_not_named,
+    two_writers_after_gone,
+    two_writers_after_maintenance,
+    update_sticks_at_limit,
+}
+
+fn promise_of(text: &'static str) -> &'static str {
+    text.lines()
+        .next()
+        .and_then(|line| line.strip_prefix("// Promise: "))
+        .expect("the first line names a promise")
+}
+
+fn check(text: &'static str) {
+    let promise = promise_of(text);
+    let scenario = Scenario::parse(text).expect("a valid scenario");
+    let is_set_aside = SET_ASIDE.contains(&promise);
+    let seeds = if is_set_aside { SEEDS_TO_FAIL } else { SEEDS_TO_PASS };
+
+    for seed in scenario.seed..scenario.seed + seeds {
+        let report = run(
+            &Scenario { seed, ..scenario.clone() },
+            Options { enforced: Some(promise), ..Options::default() },
+        );
+        match report.violation {
+            Some(violation) if is_set_aside && violation.invariant == promise => return,
+            Some(violation) => panic!("{}\nseed {seed}: {violation}", report.lines.join("\n")),
+            None => {}
+        }
+    }
+    assert!(!is_set_aside, "the scenario keeps its promise; if that is repaired, remove it from SET_ASIDE");
+}
+
+#[test]
+fn each_promise_that_is_set_aside_has_a_scenario() {
+    for promise in SET_ASIDE {
+        assert!(ALL.iter().any(|text| promise_of(text) == *promise), "{promise}");
+    }
+}
