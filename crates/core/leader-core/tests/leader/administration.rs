@@ -105,7 +105,7 @@ fn inverse_offers_are_repeated_after_a_decline() {
 
     scene.cluster.pass(1500);
     assert_eq!(inverse_offers_proposed(&scene.cluster), 1, "it does not want to be asked so soon");
-    scene.cluster.pass(1000);
+    scene.cluster.pass(1500);
     assert_eq!(inverse_offers_proposed(&scene.cluster), 2);
 
     answer_inverse_offer(&mut scene, false, 0);
