@@ -121,9 +121,10 @@ impl World {
             }
         }
 
-        let without_abandoned = check(&self.watch, &known);
-        self.watch
-            .note(without_abandoned.and(Err(Violation { invariant: ONE_WRITER_AFTER_REMOVAL, ..violation })));
+        match check(&self.watch, &known) {
+            Ok(()) => self.watch.note(Err(Violation { invariant: ONE_WRITER_AFTER_REMOVAL, ..violation })),
+            Err(other) => self.watch.note(Err(other)),
+        }
     }
 
     /// Adds an instance to a folder. Returns the earlier content, and all running instances that write it.

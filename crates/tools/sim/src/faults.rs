@@ -19,6 +19,8 @@ impl World {
                 if has_hit {
                     self.promises.disturbed(self.now);
                     self.coverage.count_step((&step).into());
+                } else {
+                    self.note_line(format_args!("that step has no effect"));
                 }
             }
             None => self.act_as_person(step),
@@ -87,8 +89,8 @@ impl World {
     }
 
     fn hit_executor(&mut self, agent: usize, nth: usize, fault: fn(&mut Self, usize, &Run)) -> bool {
-        let runs = self.hosts.get(agent).into_iter().flat_map(|host| host.processes.keys());
-        let Some(run) = runs.cycle().nth(nth).cloned() else { return false };
+        let Some(processes) = self.hosts.get(agent).map(|host| &host.processes) else { return false };
+        let Some(run) = processes.keys().nth(nth % processes.len().max(1)).cloned() else { return false };
         fault(self, agent, &run);
         true
     }

@@ -55,4 +55,4 @@ pub use coverage::Coverage;
 pub use invariants::Violation;
 pub use promises::SET_ASIDE;
 pub use run::{Options, Report, run};
-pub use scenario::{ENDLESS, Kind, Mount, OfferAnswer, Scenario, Service, Step, Work};
+pub use scenario::{ENDLESS, InvalidScenario, Kind, Mount, OfferAnswer, Scenario, Service, Step, Work};

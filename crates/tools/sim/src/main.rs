@@ -44,22 +44,22 @@ const NO_PANIC: &str = "nothing panics";
 #[command(name = "mesarch-sim")]
 struct Arguments {
     /// Number of seeds to run. From 2000 on, the campaign fails if a kind of step, wait or hold never occurs.
-    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(1..))]
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(1..1 << 62))]
     seeds: u64,
     /// First seed.
-    #[arg(long, default_value_t = 0)]
+    #[arg(long, default_value_t = 0, value_parser = value_parser!(u64).range(..1 << 62))]
     first: u64,
     /// Run only this seed, and print its scenario.
-    #[arg(long, conflicts_with_all = ["seeds", "first"])]
+    #[arg(long, group = "single", conflicts_with_all = ["seeds", "first"])]
     seed: Option<u64>,
     /// Run the scenario in this file.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["seeds", "first", "seed"])]
+    #[arg(long, value_name = "FILE", group = "single", conflicts_with_all = ["seeds", "first"])]
     scenario: Option<PathBuf>,
     /// Fail on a promise that is set aside. A part of its text is enough.
     #[arg(long, value_name = "PROMISE", value_parser = promise)]
     enforce: Option<&'static str>,
     /// Print each event of the run that --seed or --scenario names.
-    #[arg(long)]
+    #[arg(long, requires = "single")]
     trace: bool,
     /// Report failing seeds as they are, without shrinking them.
     #[arg(long)]
@@ -167,11 +167,11 @@ fn run_one(arguments: &Arguments, scenario: &Scenario) -> bool {
         println!("FAILED: {NO_PANIC}");
         return false;
     };
-    if failure.is_some() || arguments.trace {
+    if failure.is_some() || arguments.trace || arguments.scenario.is_some() {
         println!("  {}", report.lines.join("\n  "));
     }
     for finding in &report.findings {
-        println!("set aside: {}", finding.invariant);
+        println!("set aside (--enforce makes it fail): {finding}");
     }
 
     match &report.violation {

@@ -22,6 +22,7 @@ use crate::{
     coverage::Situation,
     event::{ConnId, Event, News, Proposer},
     invariants::{Violation, WatchBackup, check_replicas, launched},
+    promises::Grants,
     stacks::StackLoop,
     world::World,
 };
@@ -73,6 +74,7 @@ pub(crate) struct Master {
 pub(crate) struct Backup {
     pub(crate) state: State,
     watch: WatchBackup,
+    grants: Grants,
 }
 
 /// A broken connection. All of its messages, or only the first ones, may still arrive late and in order.
@@ -278,7 +280,11 @@ impl World {
     }
 
     pub(crate) fn back_up(&self) -> Backup {
-        Backup { state: self.master.state.clone(), watch: self.watch.back_up() }
+        Backup {
+            state: self.master.state.clone(),
+            watch: self.watch.back_up(),
+            grants: self.promises.back_up(),
+        }
     }
 
     /// Replaces all masters by new ones that start from a backup. Terms and log indexes continue.
@@ -294,7 +300,7 @@ impl World {
         master.log.clear();
         master.restores += 1;
         self.watch.restore(&master.state, master.index, backup.watch);
-        self.promises.restored();
+        self.promises.restore(backup.grants);
     }
 
     // Leadership.

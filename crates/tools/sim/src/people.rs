@@ -78,6 +78,8 @@ impl World {
         );
         if let Some(command) = self.command_of(step) {
             self.send_request(Request { step: Some(kind), consents }, command);
+        } else {
+            self.note_line(format_args!("that step has no effect"));
         }
     }
 

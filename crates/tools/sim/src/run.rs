@@ -25,8 +25,10 @@ use crate::{
     world::World,
 };
 
-/// The duration of the second phase. It outlasts each outage that ends.
+/// The duration of the second phase.
 const CALM_TIME: Millis = Millis::from_secs(240);
+/// The time by which it is extended while large work waits among small tasks.
+const CALM_EXTENSION_MAX: Millis = Millis::from_secs(400);
 /// The longest duration of the third phase.
 const REPAIR_TIME_MAX: Millis = Millis::from_secs(420);
 /// Interval between two looks of the operator. It does not divide a minute, so that some miss the scheduled
@@ -66,15 +68,23 @@ pub struct Report {
 /// Runs one simulation until its end or its first violation. Equal arguments give equal reports.
 pub fn run(scenario: &Scenario, options: Options) -> Report {
     let mut world = World::new(scenario.seed, options);
+    let mut outages_end = Millis::ZERO;
     for (at, step) in &scenario.steps {
         world.calm_from = world.calm_from.max(Millis(*at));
+        outages_end = outages_end.max(Millis(at + step.outage_seconds() * 1000));
         world.at(Millis(*at), Event::Step(Box::new(step.clone())));
     }
 
-    let repair_at = world.calm_from.saturating_add(CALM_TIME);
+    let calm_end = world.calm_from.saturating_add(CALM_TIME).max(outages_end);
     let end = options.ends_at.map_or(Millis::FOREVER, Millis);
-    world.play_for(repair_at.min(end));
-    if repair_at < end && world.watch.violation.is_none() {
+    world.play_for(calm_end.min(end));
+
+    let latest = calm_end.saturating_add(CALM_EXTENSION_MAX).min(end);
+    while world.promises.needs_more_calm && world.now < latest && world.watch.violation.is_none() {
+        world.play_for(Millis::from_secs(10));
+    }
+
+    if world.now < end && world.watch.violation.is_none() {
         world.bring_to_rest();
         world.check_masters();
     }
@@ -160,13 +170,15 @@ impl World {
             let known = self.agent_id(host).and_then(|id| self.master.state.remembered_agent(&id));
             let is_deactivated = known.is_some_and(|agent| agent.administration.deactivated);
             let is_known = known.is_some();
+            let is_gone =
+                self.hosts[host].id.as_ref().is_some_and(|id| self.master.state.gone_agent(id).is_some());
 
             if self.hosts[host].is_lost() {
                 self.lose_power(host, None);
                 if is_known {
                     self.repair(Step::MarkGone { host });
                 }
-            } else if is_known && self.hosts[host].is_shut_down() {
+            } else if !is_gone && self.hosts[host].is_shut_down() {
                 self.agent_dies(host);
             }
             if is_deactivated {

@@ -37,6 +37,7 @@ struct Place {
     /// True if the masters know that the instance has run with local data. The place then outlasts any
     /// absence of the agent.
     has_local_data: bool,
+    has_run: bool,
     is_retired: bool,
     is_vacant: bool,
 }
@@ -79,6 +80,7 @@ impl Places {
                 uses_local_data: program.has_image || mounts.any(|mount| !is_shared(&mount.id(&stack.name))),
                 mounts: program.mounts.values().map(|mount| mount.source.clone()).collect(),
                 has_local_data: false,
+                has_run: false,
                 is_retired: false,
                 is_vacant: false,
             };
@@ -140,10 +142,10 @@ impl Place {
         }
 
         // Other data may be on another agent.
-        let mut mounts =
+        let mounts =
             stack.current_spec(name.service).into_iter().flat_map(|spec| spec.template.mounts.values());
         let has_left = state.unreachable_agent(&self.agent).is_some_and(|away| away.has_left);
-        if has_left || mounts.any(|mount| !self.mounts.contains(&mount.source)) {
+        if has_left || !mounts.map(|mount| &mount.source).eq(&self.mounts) {
             return false;
         }
 
@@ -158,11 +160,16 @@ impl Place {
             }
             self.is_vacant = false;
             let has_run = task.reported_by_agent().is_some_and(|report| report.state == TaskState::Running);
+            self.has_run |= has_run;
             self.has_local_data |= self.uses_local_data && has_run;
         }
         let returns_to_other = has_other && (self.is_vacant || self.is_retired);
-        !returns_to_other
-            && (self.has_local_data || state.agent(&self.agent).is_some_and(Agent::accepts_tasks))
+        // A slot tries another agent if its program could not be started.
+        let was_refused = self.is_vacant && !self.has_run;
+        let is_usable = state.agent(&self.agent).is_some_and(|agent| {
+            agent.accepts_tasks() && agent.recorded_conditions == 0 && state.is_whitelisted(agent)
+        });
+        !returns_to_other && !was_refused && (self.has_local_data || is_usable)
     }
 }
 

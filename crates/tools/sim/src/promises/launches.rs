@@ -26,21 +26,23 @@ pub(super) const ROOM_GOES_TO_SLOTS: &str = "no later work gets the only room of
 /// Time after a change of the quotas or of the agents in which older offers may still be used.
 const SETTLE_TIME: Millis = Millis::from_secs(30);
 
+/// The CPUs of the newest instance of each slot, by its name.
+pub(crate) type Grants = BTreeMap<String, i64>;
+
 /// The history of launches and offers.
 #[derive(Default)]
 pub(super) struct Launches {
-    /// The CPUs of the newest instance of each slot, by its name.
-    granted: BTreeMap<String, i64>,
+    pub(super) granted: Grants,
     /// The log index of each framework's newest launch.
     newest: BTreeMap<FrameworkId, u64>,
-    pub(super) last: Moment,
+    pub(super) last: SnapshotSummary,
     /// The offers that have taken the only room of a waiting slot, each with its framework and that slot.
     suspects: BTreeMap<OfferId, (FrameworkId, String)>,
 }
 
 /// The facts that the checks of launches need from the last snapshot.
 #[derive(Default)]
-pub(super) struct Moment {
+pub(super) struct SnapshotSummary {
     /// The slots that were overdue.
     waiting: Vec<String>,
     working: Vec<AgentId>,
@@ -60,7 +62,7 @@ impl Launches {
     }
 }
 
-impl Moment {
+impl SnapshotSummary {
     pub(super) fn of(snapshot: &Snapshot<'_>, waiting: Vec<String>, deadlines: &mut Deadlines) -> Self {
         let working: Vec<_> =
             snapshot.agents.iter().filter(|agent| agent.works).map(|agent| agent.record).collect();
@@ -129,7 +131,8 @@ fn check_launches(world: &mut World, framework: &FrameworkId) -> Vec<Violation> 
         let cpus = task.spec.resources.size_of("cpus").0;
         let slot = SlotName::of(&task.spec.id).filter(|_| is_of_service);
         let granted = slot.and_then(|slot| launches.granted.insert(slot.to_string(), cpus));
-        is_new_work |= granted.is_none() && Size::unreserved(&task.spec.resources).cpus > 0;
+        is_new_work |=
+            granted.is_none_or(|granted| granted < cpus) && Size::unreserved(&task.spec.resources).cpus > 0;
     }
 
     // An erratic scheduler may use an offer of any age.
@@ -152,23 +155,19 @@ fn check_launches(world: &mut World, framework: &FrameworkId) -> Vec<Violation> 
 fn check_limit(snapshot: &Snapshot<'_>, framework: &FrameworkId, team: &str) -> Option<Violation> {
     let limit = snapshot.limit(team)?;
     let used = snapshot.least_use(team);
+    let last = &snapshot.world.promises.launches.last;
+
     // A job's next attempt uses the place that its slot has kept.
-    if snapshot
-        .world
-        .promises
-        .launches
-        .last
-        .used
-        .get(team)
-        .is_some_and(|before| *before > limit && used <= *before)
-    {
+    if last.used.get(team).is_some_and(|before| *before > limit && used <= *before) {
         return None;
     }
 
     // An offer from before the return of an agent could not know of its tasks.
-    let earlier = &snapshot.world.promises.launches.last.working;
-    let returned: Vec<_> =
-        snapshot.agents.iter().filter(|agent| agent.works && !earlier.contains(&agent.record.id)).collect();
+    let returned: Vec<_> = snapshot
+        .agents
+        .iter()
+        .filter(|agent| agent.works && !last.working.contains(&agent.record.id))
+        .collect();
     let is_new_launch =
         |task: &Task| task.framework == *framework && task.launch.index == snapshot.world.master.index;
     let is_on_returned = returned.iter().any(|agent| agent.tasks().any(is_new_launch));

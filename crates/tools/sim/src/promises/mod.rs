@@ -17,11 +17,13 @@ mod replacements;
 mod room;
 mod slots;
 mod snapshot;
+mod starvation;
 mod status;
 mod work;
 
 use std::{
     collections::BTreeMap,
+    fmt::Display,
     hash::{DefaultHasher, Hash, Hasher},
 };
 
@@ -31,6 +33,7 @@ use mesarch_state::{
 };
 use mesarch_types::Millis;
 
+pub(crate) use self::launches::Grants;
 use self::snapshot::Snapshot;
 use crate::{
     coverage::Situation,
@@ -48,13 +51,14 @@ pub const SET_ASIDE: &[&str] = &[
     launches::RETURNED_PLACE_NEEDS_QUOTA,
     launches::SLOTS_KEEP_THEIR_QUOTA,
     slots::OWED_SLOT_IGNORES_LIMIT,
-    slots::QUOTA_COUNTS_ONCE,
+    slots::SLOT_WITH_QUOTA_STARTS_AT_ONCE,
     slots::SLOT_IGNORES_SIBLINGS,
     slots::SLOT_PASSES_HOLDS,
     replacements::UPDATE_IGNORES_LIMIT,
     replacements::DRAIN_IGNORES_LIMIT,
     slots::HUNG_FRAMEWORKS_DELAY_LITTLE,
     slots::OFFERS_LEAVE_HEADROOM,
+    starvation::PORT_IS_HELD,
     work::HOLD_ENDS,
     work::HOPELESS_HOLDS_YIELD,
     status::STUCK_DRAIN_IS_NAMED,
@@ -75,8 +79,10 @@ pub(crate) struct Promises {
     /// The start of each condition that held in the last snapshot, by the hash of its subject.
     conditions: BTreeMap<u64, Millis>,
     launches: launches::Launches,
-    /// The time of the last fault or request, or of the last start of a task that never ends.
+    /// The time of the last fault or request.
     last_disturbance: Millis,
+    /// True if a deadline runs that may outlast the usual time without faults.
+    pub(crate) needs_more_calm: bool,
 }
 
 impl Promises {
@@ -84,9 +90,13 @@ impl Promises {
         self.last_disturbance = now;
     }
 
-    /// Forgets the launches, because the restored masters do not know them either.
-    pub(crate) fn restored(&mut self) {
+    pub(crate) fn back_up(&self) -> Grants {
+        self.launches.granted.clone()
+    }
+
+    pub(crate) fn restore(&mut self, granted: Grants) {
         self.launches = launches::Launches::default();
+        self.launches.granted = granted;
     }
 }
 
@@ -94,6 +104,9 @@ impl Promises {
 /// if no check names its subject.
 struct Deadlines {
     now: Millis,
+    /// Each leader gets the whole time.
+    term: u64,
+    needs_more_calm: bool,
     earlier: BTreeMap<u64, Millis>,
     running: BTreeMap<u64, Millis>,
     violations: Vec<Violation>,
@@ -103,7 +116,7 @@ impl Deadlines {
     /// Records that a condition holds. Returns the time for which it has held without a break.
     fn elapsed(&mut self, subject: impl Hash) -> Millis {
         let mut hasher = DefaultHasher::new();
-        subject.hash(&mut hasher);
+        (subject, self.term).hash(&mut hasher);
         let key = hasher.finish();
 
         let since = self.earlier.get(&key).copied().unwrap_or(self.now);
@@ -111,13 +124,21 @@ impl Deadlines {
         self.now.saturating_sub(since)
     }
 
-    /// Records that a promise is due. It is violated once that has lasted for more than `seconds`.
-    fn expect(&mut self, promise: &'static str, seconds: u64, subject: impl Hash + std::fmt::Debug) {
+    /// Records that a promise to `subject` is due. It is violated once that has lasted for more than
+    /// `seconds`. A change of the circumstances starts the clock again.
+    fn expect(
+        &mut self,
+        promise: &'static str,
+        seconds: u64,
+        subject: impl Hash + Display,
+        circumstances: impl Hash,
+    ) {
+        let elapsed = self.elapsed((promise, seconds, &subject, circumstances));
+
         // One report is enough, however long the violation lasts.
-        let limit = Millis::from_secs(seconds);
-        let elapsed = self.elapsed((promise, seconds, &subject));
-        if elapsed == limit.saturating_add(INTERVAL) {
-            self.violations.push(Violation::new(promise, format!("{subject:?}, for {seconds} s")));
+        if elapsed == Millis::from_secs(seconds).saturating_add(INTERVAL) {
+            self.violations
+                .push(Violation::new(promise, format!("{subject} has waited for over {seconds} s")));
         }
     }
 }
@@ -131,14 +152,23 @@ impl World {
             return;
         }
 
-        let mut deadlines =
-            Deadlines { now: self.now, earlier, running: BTreeMap::new(), violations: Vec::new() };
+        let mut deadlines = Deadlines {
+            now: self.now,
+            term: self.master.term,
+            needs_more_calm: false,
+            earlier,
+            running: BTreeMap::new(),
+            violations: Vec::new(),
+        };
         let snapshot = Snapshot::take(self);
-        let waiting = slots::check(&snapshot, &mut deadlines);
+        let due = slots::due(&snapshot);
+        let claims = work::claims(&snapshot);
+        let overdue = slots::check(&snapshot, &due, &mut deadlines);
         replacements::check(&snapshot, &mut deadlines);
-        work::check(&snapshot, &mut deadlines);
+        work::check(&snapshot, &claims, &mut deadlines);
+        starvation::check(&snapshot, &due, &claims, &mut deadlines);
         status::check(&snapshot, &mut deadlines);
-        let moment = launches::Moment::of(&snapshot, waiting, &mut deadlines);
+        let summary = launches::SnapshotSummary::of(&snapshot, overdue, &mut deadlines);
 
         let is_new = |hold: &&snapshot::Hold<'_>| {
             deadlines.elapsed(("hold", hold.framework, hold.since)) == Millis::ZERO
@@ -148,7 +178,8 @@ impl World {
             self.coverage.count_hold(precedence);
         }
 
-        self.promises.launches.last = moment;
+        self.promises.launches.last = summary;
+        self.promises.needs_more_calm = deadlines.needs_more_calm;
         self.promises.conditions = deadlines.running;
         self.report_broken_promises(deadlines.violations);
     }

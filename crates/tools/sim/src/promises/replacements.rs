@@ -97,7 +97,7 @@ fn expect_step(
 ) {
     let is_plain = promise == ROLLOUT_PROCEEDS || promise == DRAIN_PROCEEDS;
     let promise = if is_plain { obstacle(snapshot, slot).unwrap_or(promise) } else { promise };
-    deadlines.expect(promise, STEP_SECONDS, (tasks, slot.service.revision, snapshot.state.term()));
+    deadlines.expect(promise, STEP_SECONDS, slot.name, (tasks, slot.service.revision));
 }
 
 /// Returns true if a slot has an instance on a draining agent, and could run on another one.
@@ -132,6 +132,6 @@ fn check_end_of_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines
 
     let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
     if !tasks.is_empty() && agent.tasks().all(must_stop) {
-        deadlines.expect(DRAIN_PROCEEDS, STEP_SECONDS, (tasks, snapshot.state.term()));
+        deadlines.expect(DRAIN_PROCEEDS, STEP_SECONDS, &agent.record.spec.hostname, tasks);
     }
 }

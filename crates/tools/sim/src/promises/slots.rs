@@ -5,13 +5,13 @@ use mesarch_types::Millis;
 
 use super::{
     Deadlines,
-    snapshot::{AgentFacts, Hold, SlotFacts, Snapshot},
+    snapshot::{Hold, SlotFacts, Snapshot},
 };
 use crate::{scenario::OfferAnswer, scheduler::Scheduler};
 
 const SLOT_STARTS: &str = "an empty slot with room starts";
 pub(super) const OWED_SLOT_IGNORES_LIMIT: &str = "no owed slot waits for its team's limit";
-pub(super) const QUOTA_COUNTS_ONCE: &str = "an empty slot with room and quota starts within 3 s";
+pub(super) const SLOT_WITH_QUOTA_STARTS_AT_ONCE: &str = "an empty slot with room and quota starts within 3 s";
 pub(super) const SLOT_IGNORES_SIBLINGS: &str = "no slot waits for another slot of its stack that has no room";
 pub(super) const SLOT_PASSES_HOLDS: &str = "no slot waits behind the hold of a job that comes later";
 pub(super) const OFFERS_LEAVE_HEADROOM: &str =
@@ -27,20 +27,29 @@ const START_AFTER_OFFERS_SECONDS: u64 = 30;
 /// The longest excuse for a silent agent is 75 s, and 30 s more after the return of others.
 const REPLACE_SECONDS: u64 = 120;
 
-/// Checks all empty slots. Returns those that have waited for room for longer than the deadline.
-pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) -> Vec<String> {
-    let mut waiting = Vec::new();
-    for slot in snapshot.slots.iter().filter(|slot| is_empty(snapshot, slot)) {
-        if is_due(snapshot, slot) {
-            check_start(snapshot, slot, deadlines);
-            if deadlines.elapsed(("due", slot.name)) > Millis::from_secs(START_SECONDS) {
-                waiting.push(slot.name.to_string());
-            }
-        } else if slot.wait() == Some(WaitReason::Unreachable) {
-            check_replacement(snapshot, slot, deadlines);
+/// The empty slots that wait for nothing but room and quota.
+pub(super) fn due<'a, 'b>(snapshot: &'b Snapshot<'a>) -> Vec<&'b SlotFacts<'a>> {
+    snapshot.slots.iter().filter(|slot| is_empty(snapshot, slot) && is_due(snapshot, slot)).collect()
+}
+
+/// Checks all empty slots. Returns the names of those that have been due for longer than the deadline.
+pub(super) fn check(
+    snapshot: &Snapshot<'_>,
+    due: &[&SlotFacts<'_>],
+    deadlines: &mut Deadlines,
+) -> Vec<String> {
+    for slot in snapshot.slots.iter().filter(|slot| slot.wait() == Some(WaitReason::Unreachable)) {
+        check_replacement(snapshot, slot, deadlines);
+    }
+
+    let mut overdue = Vec::new();
+    for slot in due {
+        check_start(snapshot, slot, deadlines);
+        if deadlines.elapsed(("due", slot.name)) > Millis::from_secs(START_SECONDS) {
+            overdue.push(slot.name.to_string());
         }
     }
-    waiting
+    overdue
 }
 
 /// Returns true if a slot should have an instance, and has none on an agent that the masters hear.
@@ -49,7 +58,7 @@ pub(super) fn is_empty(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     slot.is_managed() && agents.all(|agent| agent.record.silence.is_some())
 }
 
-/// Returns true for a wait that has nothing to do with room. `status.rs` checks that each one is true.
+/// Returns true for a wait that has nothing to do with room. `status.rs` checks most of them.
 pub(super) fn is_stated_delay(reason: Option<WaitReason>) -> bool {
     use WaitReason::{
         Consent, Predecessor, RestartDelay, Stalls, Survey, Unreachable, VolumeCopies, VolumeMissing,
@@ -76,13 +85,21 @@ fn is_due(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     // A slot with data can wait for the end of another service's use of it.
     let awaits_data = slot.has_data() && slot.wait() == Some(WaitReason::OtherSlots);
     let awaits_location = slot.has_new_data && slot.wait() == Some(WaitReason::Volume);
+    // Another slot may be about to use the only agent with a free port.
+    let waiting = slot.service.slots.values().filter(|other| other.wait.is_some()).count();
+    let awaits_other_slot = slot.wait() == Some(WaitReason::LimitPerAgent) && waiting > 1;
     // The last update of a task may still be on its way.
     let mut reachable = slot.service.instances.iter().filter(|(_, instance)| instance.is_reachable);
     let awaits_update = reachable.any(|(id, _)| {
         snapshot.state.task(&slot.stack.framework, id).is_none_or(|task| task.state.is_terminal())
     });
 
-    !is_stated_delay(slot.wait()) && !awaits_update && !awaits_agent && !awaits_data && !awaits_location
+    !is_stated_delay(slot.wait())
+        && !awaits_other_slot
+        && !awaits_update
+        && !awaits_agent
+        && !awaits_data
+        && !awaits_location
 }
 
 fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut Deadlines) {
@@ -102,41 +119,43 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
 
     // An owed slot is part of its team's use already.
     let more_cpus = if slot.is_owed && slot.record.place.is_none() { 0 } else { cpus };
-    let promise = if !snapshot.limit_allows(team, more_cpus, &earlier_holds) {
-        OWED_SLOT_IGNORES_LIMIT
-    } else if !snapshot.has_room(slot, &all_holds)
+    let is_behind_holds = !snapshot.has_room(slot, &all_holds)
         || !snapshot.limit_allows(team, more_cpus, &all_holds)
-        || !snapshot.guarantees_allow(team, cpus, &all_holds)
-    {
-        SLOT_PASSES_HOLDS
+        || !snapshot.guarantees_allow(team, cpus, &all_holds);
+    let obstacle = if !snapshot.limit_allows(team, more_cpus, &earlier_holds) {
+        Some(OWED_SLOT_IGNORES_LIMIT)
+    } else if is_behind_holds {
+        Some(SLOT_PASSES_HOLDS)
     } else {
-        obstacle(snapshot, slot).unwrap_or(SLOT_STARTS)
+        has_waiting_sibling(snapshot, slot).then_some(SLOT_IGNORES_SIBLINGS)
     };
 
-    let subject = (slot.name, snapshot.state.term());
-    deadlines.expect(promise, START_AFTER_OFFERS_SECONDS, subject);
+    let promise = obstacle.or_else(|| obstacle_in_offers(snapshot, team, cpus, &all_holds));
+    deadlines.expect(promise.unwrap_or(SLOT_STARTS), START_AFTER_OFFERS_SECONDS, slot.name, ());
 
-    // Offers anywhere can use up a quota, or the room for the guarantees.
-    let has_quotas = snapshot.state.quotas().next().is_some();
-    let has_offers = snapshot.state.offers().any(|offer| offer.framework != slot.stack.framework);
-    let is_unoffered = |agent: &AgentFacts<'_>| slot.fits(agent, agent.offered + agent.held(&all_holds));
+    if can_start_at_once(snapshot, slot) {
+        let has_quota = snapshot.limit(team).is_some()
+            || snapshot.state.quotas().any(|quota| !quota.guarantees().get("cpus").is_zero());
+        let plain = if has_quota { SLOT_WITH_QUOTA_STARTS_AT_ONCE } else { SLOT_STARTS };
+        deadlines.expect(obstacle.unwrap_or(plain), START_SECONDS, slot.name, ());
+    }
+}
+
+/// Returns true if no offer has the room or the quota of a slot, and the leader needs no further answers.
+fn can_start_at_once(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let holds = snapshot.holds_of_others(&slot.stack.framework);
+    let has_room =
+        snapshot.candidates(slot).any(|agent| slot.fits(agent, agent.offered + agent.held(&holds)));
+
+    let mut offers = snapshot.state.offers().filter(|offer| offer.framework != slot.stack.framework);
+    let has_offered_quota =
+        snapshot.limit(slot.team()).is_some() && offers.any(|offer| offer.role.top_level() == slot.team());
+    let has_headroom = snapshot.guarantees_allow(slot.team(), slot.size.cpus + snapshot.offered_cpus(), &[]);
+
     // A new agent must first be asked for shared data.
     let has_shared_data = slot.locations.iter().any(|location| matches!(location, Location::Shared(_)));
     let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
-    if (has_quotas && has_offers)
-        || has_shared_data
-        || is_overloaded
-        || !snapshot.candidates(slot).any(is_unoffered)
-    {
-        return;
-    }
-
-    let promise = match promise {
-        SLOT_STARTS | HUNG_FRAMEWORKS_DELAY_LITTLE | OFFERS_LEAVE_HEADROOM if has_quotas => QUOTA_COUNTS_ONCE,
-        HUNG_FRAMEWORKS_DELAY_LITTLE | OFFERS_LEAVE_HEADROOM => SLOT_STARTS,
-        other => other,
-    };
-    deadlines.expect(promise, START_SECONDS, subject);
+    has_room && !has_offered_quota && has_headroom && !has_shared_data && !is_overloaded
 }
 
 /// Returns the promise that names an obstacle for a slot that has room and quota.
@@ -165,9 +184,18 @@ pub(super) fn obstacle_in_offers<'a>(
         None => scheduler.is_silent || !world.is_calm(),
     };
 
+    // A framework whose offer has just expired is about to get the next one.
+    let is_in_the_way = |scheduler: &Scheduler| {
+        let Some(framework) = scheduler.id.as_ref().and_then(|id| snapshot.state.framework(id)) else {
+            return false;
+        };
+        let mut hoarding = world.master.leader.iter().flat_map(|leader| leader.hoarding_ids());
+        keeps_offers(scheduler) && (!framework.offers.is_empty() || hoarding.any(|id| *id == framework.id))
+    };
+
     if !snapshot.guarantees_allow(team, cpus + snapshot.offered_cpus(), holds) {
         Some(OFFERS_LEAVE_HEADROOM)
-    } else if world.schedulers.iter().any(keeps_offers) {
+    } else if world.schedulers.iter().any(is_in_the_way) {
         Some(HUNG_FRAMEWORKS_DELAY_LITTLE)
     } else {
         None
@@ -199,8 +227,8 @@ fn check_replacement(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &
     });
 
     // The masters suspect their own network while most agents are away.
-    if !slot.has_data() && !had_data && !slot.spec.is_global && working.len() * 2 >= snapshot.agents.len() {
-        let subject = (slot.name, snapshot.state.term(), working);
-        deadlines.expect(LOST_INSTANCE_IS_REPLACED, REPLACE_SECONDS, subject);
+    let is_movable = is_empty(snapshot, slot) && !slot.has_data() && !had_data && !slot.spec.is_global;
+    if is_movable && working.len() * 2 >= snapshot.agents.len() {
+        deadlines.expect(LOST_INSTANCE_IS_REPLACED, REPLACE_SECONDS, slot.name, working);
     }
 }

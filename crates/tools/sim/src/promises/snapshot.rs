@@ -31,7 +31,7 @@ pub(super) struct AgentFacts<'a> {
     pub(super) host: &'a Host,
     /// True if the agent is connected, is not slow, and the masters know that.
     pub(super) works: bool,
-    /// True if it works, and no operator keeps tasks away.
+    /// True if it works, accepts launches, and no operator keeps tasks away.
     pub(super) is_open: bool,
     pub(super) occupants: Vec<Occupant<'a>>,
     /// The room that no regular occupant has.
@@ -73,10 +73,13 @@ pub(super) struct SlotFacts<'a> {
     pub(super) has_new_data: bool,
     /// True if the slot has had an instance that was at least as large.
     pub(super) is_owed: bool,
+    /// The CPUs of its newest instance.
+    granted_cpus: i64,
     /// The live tasks on registered agents.
     pub(super) tasks: Vec<&'a Task>,
 }
 
+#[derive(Clone)]
 pub(super) struct Hold<'a> {
     pub(super) framework: &'a FrameworkId,
     pub(super) role: &'a Role,
@@ -123,7 +126,7 @@ impl<'a> Snapshot<'a> {
 
     /// The slots of each service.
     pub(super) fn services(&self) -> impl Iterator<Item = &[SlotFacts<'a>]> {
-        self.slots.chunk_by(|one, other| std::ptr::eq(one.service, other.service))
+        self.slots.chunk_by(|left, right| std::ptr::eq(left.service, right.service))
     }
 
     pub(super) fn open_agents(&self) -> impl Iterator<Item = &AgentFacts<'a>> {
@@ -170,8 +173,11 @@ impl<'a> Snapshot<'a> {
     // Quotas, which name only CPUs.
 
     fn occupants_of(&self, team: &str) -> impl Iterator<Item = (&AgentFacts<'a>, &Occupant<'a>)> {
-        let all = self.agents.iter().flat_map(|agent| agent.occupants.iter().map(move |one| (agent, one)));
-        all.filter(move |(_, one)| !one.role.is_preemptible() && one.role.top_level() == team)
+        let all = self
+            .agents
+            .iter()
+            .flat_map(|agent| agent.occupants.iter().map(move |occupant| (agent, occupant)));
+        all.filter(move |(_, occupant)| !occupant.role.is_preemptible() && occupant.role.top_level() == team)
     }
 
     fn reserved_cpus(&self, team: &str, counts: impl Fn(&AgentFacts<'a>) -> bool) -> i64 {
@@ -197,12 +203,12 @@ impl<'a> Snapshot<'a> {
 
     /// The CPUs of a team's owed slots that have nothing on an agent that the masters hear.
     pub(super) fn displaced_cpus(&self, team: &str) -> i64 {
-        let owed = self.slots.iter().filter(|slot| slot.is_owed && slot.team() == team);
+        let owed = self.slots.iter().filter(|slot| slot.granted_cpus > 0 && slot.team() == team);
         let is_displaced = |slot: &&SlotFacts<'a>| {
             let mut heard = self.agents.iter().filter(|agent| agent.record.silence.is_none());
-            !heard.any(|agent| agent.occupants.iter().any(|one| one.slot == Some(slot.name)))
+            !heard.any(|agent| agent.occupants.iter().any(|occupant| occupant.slot == Some(slot.name)))
         };
-        owed.filter(is_displaced).map(|slot| slot.size.cpus).sum()
+        owed.filter(is_displaced).map(|slot| slot.granted_cpus.min(slot.size.cpus)).sum()
     }
 
     /// The most that a team is charged under any rules, without holds and offers.
@@ -229,17 +235,17 @@ impl<'a> Snapshot<'a> {
 
     /// Returns true if the unused guarantees of the other teams surely stay free beside these CPUs.
     pub(super) fn guarantees_allow(&self, team: &str, cpus: i64, holds: &[&Hold<'a>]) -> bool {
-        let mut owed = 0;
+        let mut unused = 0;
         for quota in self.state.quotas().filter(|quota| quota.role().as_str() != team) {
             let guarantee = quota.guarantees().get("cpus").0;
             if guarantee > 0 {
-                owed += (guarantee - self.least_use(quota.role().as_str())).max(0);
+                unused += (guarantee - self.least_use(quota.role().as_str())).max(0);
             }
         }
 
         let free: i64 = self.open_agents().map(|agent| agent.free.cpus).sum();
         let held: i64 = holds.iter().map(|hold| hold.cpus()).sum();
-        owed == 0 || owed + held + cpus <= free
+        unused == 0 || unused + held + cpus <= free
     }
 }
 
@@ -250,7 +256,9 @@ impl<'a> AgentFacts<'a> {
         let works = world.connected_agent(host).is_some()
             && record.silence.is_none()
             && host.slowness.until <= world.now;
-        let is_closed = record.administration.deactivated
+        let mut conditions = world.master.leader.iter().flat_map(|leader| leader.agent_conditions());
+        let is_closed = conditions.any(|(id, _)| *id == record.id)
+            || record.administration.deactivated
             || record.unavailability.is_some()
             || !state.is_whitelisted(record);
 
@@ -345,7 +353,7 @@ fn add_vacancy<'a>(agents: &mut [AgentFacts<'a>], stack: &'a Stack, name: SlotNa
 
     // A task that a restored backup lacks does not use the place.
     let is_recorded = |id: &TaskId| SlotName::of(id) == Some(name) && stack.instance(id).is_some();
-    let is_in_slot = |one: &Occupant<'a>| one.task.is_some_and(|task| is_recorded(&task.spec.id));
+    let is_in_slot = |occupant: &Occupant<'a>| occupant.task.is_some_and(|task| is_recorded(&task.spec.id));
     let size = Size::unreserved(&place.resources) - agent.occupied(is_in_slot);
     let has_task = agent.occupants.iter().any(is_in_slot);
     if stack.role.is_preemptible() || (has_task && size == Size::default()) {
@@ -402,8 +410,12 @@ impl<'a> SlotFacts<'a> {
                 .filter_map(|id| Some(&world.master.state.volume(id)?.location))
                 .collect(),
             has_new_data: volumes.iter().any(|id| world.master.state.volume(id).is_none()),
+            granted_cpus: world.promises.launches.granted_cpus(name),
             is_owed: world.promises.launches.granted_cpus(name) >= size.cpus,
-            tasks: occupants.filter(|one| one.slot == Some(name)).filter_map(|one| one.task).collect(),
+            tasks: occupants
+                .filter(|occupant| occupant.slot == Some(name))
+                .filter_map(|occupant| occupant.task)
+                .collect(),
         })
     }
 
@@ -438,9 +450,12 @@ impl<'a> SlotFacts<'a> {
         room.contains(Size { ports: 0, ..self.size })
     }
 
+    pub(super) fn needs_port_of(&self, occupant: &Occupant<'_>) -> bool {
+        !self.inherits(occupant) && self.port.is_some_and(|port| has_port(occupant.resources, port))
+    }
+
     pub(super) fn has_port(&self, agent: &AgentFacts<'a>) -> bool {
-        let mut others = agent.occupants.iter().filter(|occupant| !self.inherits(occupant));
-        self.port.is_none_or(|port| !others.any(|occupant| has_port(occupant.resources, port)))
+        !agent.occupants.iter().any(|occupant| self.needs_port_of(occupant))
     }
 
     /// Returns true if the next instance fits on an agent beside `taken`, which may have any port.

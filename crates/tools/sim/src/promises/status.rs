@@ -78,7 +78,7 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         return;
     }
 
-    if is_time_to_read(deadlines.elapsed(("down", stack, service, snapshot.state.term()))) {
+    if is_time_to_read(deadlines.elapsed(("down", stack, service))) {
         let problems = problems(snapshot);
         let is_named =
             |problem: &Problem| problem.ids.iter().any(|id| id == stack) && problem.cause.contains(service);
@@ -117,7 +117,7 @@ fn check_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines: &mut 
     }
 
     let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
-    if is_time_to_read(deadlines.elapsed(("drain", id, tasks, snapshot.state.term()))) {
+    if is_time_to_read(deadlines.elapsed(("drain", id, tasks))) {
         let problems = problems(snapshot);
         if !problems.iter().any(|problem| problem.ids.contains(&id.to_string())) {
             deadlines.violations.push(silence(STUCK_DRAIN_IS_NAMED, &agent.record.spec.hostname, &problems));
@@ -132,21 +132,26 @@ fn silence(promise: &'static str, subject: &str, problems: &[Problem]) -> Violat
 
 fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut Deadlines) {
     let Some((reason, since)) = slot.record.wait else { return };
-    let subject = (slot.name, format!("{reason:?}"), since, snapshot.state.term());
+    let subject = format!("{}, which says \"{reason}\",", slot.name);
     let holds = snapshot.holds_of_others(&slot.stack.framework);
     let mut candidates = snapshot.candidates(slot);
 
     let is_false = match reason {
         WaitReason::RestartDelay => {
             let longest = slot.spec.restart.backoff_max.max(slot.spec.restart.delay);
-            return deadlines.expect(REASON_IS_TRUE, longest.0 / 1000 + OUTDATED_SECONDS, subject);
+            return deadlines.expect(REASON_IS_TRUE, longest.0 / 1000 + OUTDATED_SECONDS, subject, since);
         }
         WaitReason::Stalls => {
-            let subject = (subject, slot.record.stalls.map(|stalls| stalls.count));
-            return deadlines.expect(REASON_IS_TRUE, STALL_SECONDS + OUTDATED_SECONDS, subject);
+            let stalls = slot.record.stalls.map(|stalls| stalls.count);
+            return deadlines.expect(
+                REASON_IS_TRUE,
+                STALL_SECONDS + OUTDATED_SECONDS,
+                subject,
+                (since, stalls),
+            );
         }
         WaitReason::Predecessor if !may_have_predecessor(snapshot, slot) => {
-            return deadlines.expect(PREDECESSOR_EXISTS, OUTDATED_SECONDS, subject);
+            return deadlines.expect(PREDECESSOR_EXISTS, OUTDATED_SECONDS, subject, since);
         }
         WaitReason::Unreachable | WaitReason::Survey => snapshot.all_agents_work(),
         WaitReason::NoAgent | WaitReason::Constraints => candidates.next().is_some(),
@@ -165,7 +170,7 @@ fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
                     && !agent.occupants.iter().any(|occupant| occupant.slot.is_some_and(is_sibling))
             });
             if lacks_only_port && is_free_to_take_room(snapshot, slot) {
-                deadlines.expect(TAKEN_PORT_IS_NAMED, OUTDATED_SECONDS, subject);
+                deadlines.expect(TAKEN_PORT_IS_NAMED, OUTDATED_SECONDS, subject, since);
             }
             return;
         }
@@ -176,7 +181,7 @@ fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         _ => false,
     };
     if is_false {
-        deadlines.expect(REASON_IS_TRUE, OUTDATED_SECONDS, subject);
+        deadlines.expect(REASON_IS_TRUE, OUTDATED_SECONDS, subject, since);
     }
 }
 

@@ -17,7 +17,6 @@ const WORK_STARTS: &str = "all work that fits starts";
 const HOLD_STAYS_WITHIN_LIMIT: &str = "a hold keeps no more idle than its team's unused limit";
 pub(super) const HOPELESS_HOLDS_YIELD: &str = "a hold that waits for old tasks keeps no room idle";
 pub(super) const HOLD_ENDS: &str = "a hold ends within three times the wait before it";
-const NOBODY_STARVES: &str = "small tasks do not starve a large one";
 const LAUNCH_ARRIVES: &str = "each launch reaches its agent";
 
 /// The deadline for work that fits.
@@ -28,20 +27,18 @@ const PATIENCE_MIN: Millis = Millis::from_secs(60);
 const ARRIVAL_SECONDS: u64 = 90;
 
 /// A job or a framework that waits for room.
-struct Claim<'a> {
-    framework: &'a FrameworkId,
-    work: &'a Work,
-    role: Role,
+pub(super) struct Claim<'a> {
+    pub(super) framework: &'a FrameworkId,
+    pub(super) work: &'a Work,
+    pub(super) role: Role,
     size: Size,
     /// Number of tasks that must start together.
     tasks: i64,
 }
 
-pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
-    let claims = claims(snapshot);
-    for claim in &claims {
+pub(super) fn check<'a>(snapshot: &Snapshot<'a>, claims: &[Claim<'a>], deadlines: &mut Deadlines) {
+    for claim in claims {
         check_start(snapshot, claim, deadlines);
-        check_starvation(snapshot, claim, &claims, deadlines);
     }
 
     for hold in &snapshot.holds {
@@ -50,16 +47,12 @@ pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
 
     for agent in snapshot.agents.iter().filter(|agent| agent.works) {
         for task in agent.tasks().filter(|task| !task.reported) {
-            deadlines.expect(
-                LAUNCH_ARRIVES,
-                ARRIVAL_SECONDS,
-                (&task.spec.id, task.launch, snapshot.state.term()),
-            );
+            deadlines.expect(LAUNCH_ARRIVES, ARRIVAL_SECONDS, &task.spec.id, task.launch);
         }
     }
 }
 
-fn claims<'a>(snapshot: &Snapshot<'a>) -> Vec<Claim<'a>> {
+pub(super) fn claims<'a>(snapshot: &Snapshot<'a>) -> Vec<Claim<'a>> {
     let waiting =
         snapshot.world.works.iter().filter(|(framework, work)| is_waiting(snapshot, framework, work));
     let claim = |(framework, work): (&'a FrameworkId, &'a Work)| Claim {
@@ -104,16 +97,20 @@ fn is_waiting(snapshot: &Snapshot<'_>, framework: &FrameworkId, work: &Work) -> 
 }
 
 impl Claim<'_> {
-    fn team(&self) -> &str {
+    pub(super) fn team(&self) -> &str {
         self.role.top_level()
     }
 
-    fn cpus(&self) -> i64 {
+    pub(super) fn cpus(&self) -> i64 {
         self.size.cpus * self.tasks
     }
 
     /// Returns true if the tasks fit into the room that `room_of` returns for each agent.
-    fn fits<'a>(&self, snapshot: &Snapshot<'a>, room_of: impl Fn(&AgentFacts<'a>) -> Size) -> bool {
+    pub(super) fn fits<'a>(
+        &self,
+        snapshot: &Snapshot<'a>,
+        room_of: impl Fn(&AgentFacts<'a>) -> Size,
+    ) -> bool {
         // Only stacks and the users of GPUs are offered agents that have GPUs.
         let may_use_gpus = self.work.is_stack() || self.work.gpus > 0;
         let agents =
@@ -137,33 +134,19 @@ impl Claim<'_> {
             && snapshot.limit_allows(self.team(), self.cpus(), holds)
             && snapshot.guarantees_allow(self.team(), self.cpus(), holds)
     }
-
-    /// Returns true if the policy surely puts this claim before another one.
-    fn precedes(&self, snapshot: &Snapshot<'_>, other: &Self) -> bool {
-        let has_tasks = |claim: &Self| snapshot.state.tasks_of(claim.framework).next().is_some();
-        if snapshot.state.policy() == "random" || has_tasks(self) || !has_tasks(other) {
-            return false;
-        }
-
-        let priority = snapshot.priority(self.team()).cmp(&snapshot.priority(other.team()));
-        self.role == other.role
-            || priority.is_gt()
-            || (priority.is_eq() && snapshot.greatest_use(self.team()) == 0)
-    }
-
-    /// Changes with each launch of the claim's work, and with each leader.
-    fn subject<'a>(&'a self, snapshot: &Snapshot<'_>) -> (&'a str, u64, u64) {
-        let newest_launch = snapshot.world.promises.launches.newest_index(self.framework);
-        (self.work.name, newest_launch, snapshot.state.term())
-    }
 }
 
 fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut Deadlines) {
     let all_holds = snapshot.holds_of_others(claim.framework);
-    let mut within_limit = all_holds.clone();
-    within_limit.retain(|hold| hold.is_for_service || has_unused_limit(snapshot, hold));
+    let capped: Vec<_> = all_holds.iter().filter_map(|hold| cap_at_unused_limit(snapshot, hold)).collect();
+    let within_limit: Vec<_> = capped.iter().collect();
     let mut promising = within_limit.clone();
-    promising.retain(|hold| has_suitable_agents(snapshot, hold));
+    promising.retain(|hold| {
+        snapshot
+            .holds
+            .iter()
+            .any(|whole| whole.framework == hold.framework && has_suitable_agents(snapshot, whole))
+    });
     if !claim.may_start(snapshot, &promising) {
         return;
     }
@@ -175,12 +158,20 @@ fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut D
     } else {
         obstacle_in_offers(snapshot, claim.team(), claim.cpus(), &all_holds).unwrap_or(WORK_STARTS)
     };
-    deadlines.expect(promise, START_SECONDS, claim.subject(snapshot));
+    let newest_launch = snapshot.world.promises.launches.newest_index(claim.framework);
+    deadlines.expect(promise, START_SECONDS, claim.work.name, newest_launch);
 }
 
-fn has_unused_limit(snapshot: &Snapshot<'_>, hold: &Hold<'_>) -> bool {
+/// Returns the part of a hold that may keep room idle.
+fn cap_at_unused_limit<'a>(snapshot: &Snapshot<'_>, hold: &Hold<'a>) -> Option<Hold<'a>> {
     let team = hold.role.top_level();
-    snapshot.limit(team).is_none_or(|limit| snapshot.least_use(team) < limit)
+    let Some(limit) = snapshot.limit(team).filter(|_| !hold.is_for_service) else {
+        return Some(hold.clone());
+    };
+
+    let unused = limit - snapshot.least_use(team);
+    let size = Size { cpus: hold.size.cpus.min(unused), ..hold.size };
+    (unused > 0).then(|| Hold { size, ..hold.clone() })
 }
 
 /// Returns true if a hold has room once the tasks have ended that are younger than its patience. A task is
@@ -202,38 +193,7 @@ fn check_end_of_hold(snapshot: &Snapshot<'_>, hold: &Hold<'_>, deadlines: &mut D
     if agents.all(|agent| agent.is_some_and(|agent| agent.is_open && agent.held(&others) == Size::default()))
     {
         let waited_seconds = hold.since.saturating_sub(hold.waits_since).0 / 1000;
-        let subject = (hold.framework, hold.since, snapshot.world.promises.last_disturbance);
-        deadlines.expect(HOLD_ENDS, (3 * waited_seconds).max(180), subject);
+        let circumstances = (hold.since, snapshot.world.promises.last_disturbance);
+        deadlines.expect(HOLD_ENDS, (3 * waited_seconds).max(180), hold.framework, circumstances);
     }
-}
-
-/// Checks a claim that comes before all others, and fits beside the tasks that never end.
-fn check_starvation<'a>(
-    snapshot: &Snapshot<'a>,
-    claim: &Claim<'a>,
-    all: &[Claim<'a>],
-    deadlines: &mut Deadlines,
-) {
-    let has_size = claim.work.is_stack() || claim.work.declares_size;
-    let mut rivals =
-        all.iter().filter(|other| other.framework != claim.framework && !other.role.is_preemptible());
-    let is_first = rivals.all(|other| claim.precedes(snapshot, other))
-        && snapshot.slots.iter().all(|slot| slot.wait().is_none());
-    if !has_size || claim.role.is_preemptible() || !is_first {
-        return;
-    }
-
-    let ends = |occupant: &Occupant<'_>| !occupant.role.is_preemptible() && occupant.run_time.is_some();
-    let has_guarantees = snapshot.state.quotas().any(|quota| !quota.guarantees().get("cpus").is_zero());
-    let fits = claim.fits(snapshot, |agent| agent.free + agent.occupied(ends));
-    if !fits || has_guarantees || !snapshot.limit_allows(claim.team(), claim.cpus(), &[]) {
-        return;
-    }
-
-    let occupants = || snapshot.agents.iter().flat_map(|agent| &agent.occupants);
-    let endless =
-        occupants().filter(|occupant| occupant.task.is_some() && occupant.run_time.is_none()).count();
-    let longest_run = occupants().filter_map(|occupant| occupant.run_time).max().unwrap_or_default();
-    let subject = (claim.subject(snapshot), endless, snapshot.world.promises.last_disturbance);
-    deadlines.expect(NOBODY_STARVES, 4 * longest_run.0 / 1000 + 70, subject);
 }

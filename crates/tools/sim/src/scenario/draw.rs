@@ -272,6 +272,12 @@ impl Draw {
             self.follow_up(at, Step::EndMaintenance { host });
         }
 
+        for (at, host) in self.occurrences(&[0, 1, 2]) {
+            let team = self.rng.pick(&TEAMS);
+            self.push(at, Step::Reserve { host, team });
+            self.follow_up(at, Step::Unreserve { host });
+        }
+
         for (at, _) in self.occurrences(&[1, 1, 2]) {
             self.push(at, Step::BackUp);
             self.follow_up(at, Step::Restore);
@@ -291,12 +297,10 @@ impl Draw {
     fn sharing_change(&mut self, host: usize) -> Step {
         let team = self.rng.pick(&TEAMS);
         match self.rng.between(0, 100) {
-            0..35 => self.quota(team),
-            35..45 => Step::SetWeight { team, weight: self.rng.pick(&[1, 3]) },
-            45..55 => Step::SetPolicy { name: self.rng.pick(&["drf", "priority", "random"]) },
-            55..65 => Step::Exclude { host: self.rng.chance(70).then_some(host) },
-            65..90 => Step::Reserve { host, team },
-            _ => Step::Unreserve { host },
+            0..50 => self.quota(team),
+            50..65 => Step::SetWeight { team, weight: self.rng.pick(&[1, 3]) },
+            65..80 => Step::SetPolicy { name: self.rng.pick(&["drf", "priority", "random"]) },
+            _ => Step::Exclude { host: self.rng.chance(70).then_some(host) },
         }
     }
 

@@ -8,6 +8,7 @@ mod draw;
 mod draw_stacks;
 mod service;
 mod shrink;
+mod validate;
 mod work;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use strum::{IntoStaticStr, VariantNames};
 
 pub(crate) use service::{BROKEN, DATA_PATH, Mounts, SHUTDOWN_DELAY, compile, writes, written};
 pub use service::{Mount, Service};
+pub use validate::InvalidScenario;
 pub use work::{ENDLESS, Kind, OfferAnswer, Work};
 
 /// The steps of one run. [`Display`](fmt::Display) writes them in [RON](https://docs.rs/ron), and
@@ -178,9 +180,26 @@ impl Scenario {
     ///
     /// # Errors
     ///
-    /// The error has the line and the column of the first mistake.
-    pub fn parse(text: &'static str) -> Result<Self, ron::error::SpannedError> {
-        ron::from_str(text)
+    /// The error names the first mistake.
+    pub fn parse(text: &'static str) -> Result<Self, InvalidScenario> {
+        let scenario = ron::from_str(text).map_err(Box::new)?;
+        validate::check(&scenario)?;
+        Ok(scenario)
+    }
+}
+
+impl Step {
+    /// The duration of a fault that ends; otherwise 0.
+    pub(crate) fn outage_seconds(&self) -> u64 {
+        match *self {
+            Self::LosePower { seconds, .. }
+            | Self::ZoneLosesPower { seconds, .. }
+            | Self::LoseNetwork { seconds, .. }
+            | Self::ZoneLosesNetwork { seconds, .. }
+            | Self::StopAgent { seconds, .. } => seconds.unwrap_or(0),
+            Self::SlowDown { seconds, .. } | Self::Overload { seconds } => seconds,
+            _ => 0,
+        }
     }
 }
 

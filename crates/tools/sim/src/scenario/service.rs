@@ -30,6 +30,7 @@ pub struct Service {
     /// The name within the stack.
     pub name: &'static str,
     /// Number of instances, unless the service is global.
+    #[serde(default = "one")]
     pub replicas: u32,
     /// The CPUs of an instance.
     pub cpus: f64,
@@ -75,6 +76,10 @@ pub struct Service {
     /// The volumes, by their path in the container.
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Mounts,
+}
+
+fn one() -> u32 {
+    1
 }
 
 /// A named volume or a host path in a container.

@@ -6,8 +6,8 @@ use mesarch_sim::{Options, SET_ASIDE, Scenario, run};
 
 /// Number of seeds with which a scenario may look for its violation. Some violations are races.
 const SEEDS_TO_FAIL: u64 = 64;
-/// Number of seeds with which a repaired scenario must pass.
-const SEEDS_TO_PASS: u64 = 4;
+/// Number of seeds with which a repaired scenario must pass in `cargo test`.
+const SEEDS_TO_PASS: u64 = 2;
 
 macro_rules! findings {
     ($($name:ident,)*) => {
@@ -15,7 +15,7 @@ macro_rules! findings {
         $(
             #[test]
             fn $name() {
-                check(include_str!(concat!("../findings/", stringify!($name), ".ron")));
+                check(include_str!(concat!("../findings/", stringify!($name), ".ron")), SEEDS_TO_PASS);
             }
         )*
     };
@@ -31,6 +31,7 @@ findings! {
     lost_quota_counts_twice,
     new_writer_waits_for_nobody,
     offers_take_headroom,
+    port_is_not_held,
     queue_takes_new_agent,
     queue_takes_quota_of_lost_instance,
     restore_counts_port_twice,
@@ -52,11 +53,11 @@ fn promise_of(text: &'static str) -> &'static str {
         .expect("the first line names a promise")
 }
 
-fn check(text: &'static str) {
+fn check(text: &'static str, seeds_to_pass: u64) {
     let promise = promise_of(text);
     let scenario = Scenario::parse(text).expect("a valid scenario");
     let is_set_aside = SET_ASIDE.contains(&promise);
-    let seeds = if is_set_aside { SEEDS_TO_FAIL } else { SEEDS_TO_PASS };
+    let seeds = if is_set_aside { SEEDS_TO_FAIL } else { seeds_to_pass };
 
     for seed in scenario.seed..scenario.seed + seeds {
         let report = run(
@@ -76,5 +77,17 @@ fn check(text: &'static str) {
 fn each_promise_that_is_set_aside_has_a_scenario() {
     for promise in SET_ASIDE {
         assert!(ALL.iter().any(|text| promise_of(text) == *promise), "{promise}");
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    #[ignore = "long"]
+    fn repaired_scenarios_pass_with_all_seeds() {
+        for text in ALL {
+            check(text, SEEDS_TO_FAIL);
+        }
     }
 }
