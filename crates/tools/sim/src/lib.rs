@@ -16,7 +16,7 @@
 //!
 //! Invariants:
 //!
-//! - [`run`] depends only on its arguments: the same [`Scenario`] gives the same trace, event by event.
+//! - [`run()`] depends only on its arguments: the same [`Scenario`] gives the same trace, event by event.
 //! - The simulated I/O behaves as badly as the real one can. Messages are late, lost or truncated, but keep
 //!   their order within a connection. Messages of a broken connection may arrive after a newer connection was
 //!   opened. Schedulers reuse the ids of ended tasks.

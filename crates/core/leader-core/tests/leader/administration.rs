@@ -101,18 +101,19 @@ fn inverse_offers_are_repeated_after_a_decline() {
     let mut scene = Scene::new();
     scene.cluster.command(schedule());
     scene.cluster.pass(100);
-    answer_inverse_offer(&mut scene, false, 2);
+    answer_inverse_offer(&mut scene, false, 1);
 
-    scene.cluster.pass(1500);
+    scene.cluster.pass(900);
     assert_eq!(inverse_offers_proposed(&scene.cluster), 1, "it does not want to be asked so soon");
-    scene.cluster.pass(1500);
+    scene.cluster.pass(1100);
     assert_eq!(inverse_offers_proposed(&scene.cluster), 2);
 
-    answer_inverse_offer(&mut scene, false, 0);
+    // The agent answers no pings, and would be silent soon.
+    scene.attach(scene.hello());
+    answer_inverse_offer(&mut scene, false, 1);
     scene.cluster.command(Command::SetSchedule(SetSchedule { windows: Vec::new() }));
-    let before = inverse_offers_proposed(&scene.cluster);
-    scene.cluster.pass(10_000);
-    assert_eq!(inverse_offers_proposed(&scene.cluster), before, "nobody has to leave");
+    scene.cluster.pass(3000);
+    assert_eq!(inverse_offers_proposed(&scene.cluster), 2, "nobody has to leave");
 }
 
 /// The allocator wants the lost inverse offer again at once. The pause keeps the leader from filling the log.
