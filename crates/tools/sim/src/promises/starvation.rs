@@ -77,7 +77,11 @@ impl<'a> Waiter<'a> {
             role: &claim.role,
             promise: (work.is_stack() || work.declares_size).then_some(NOBODY_STARVES),
             can_start: claim.fits(snapshot, |agent| agent.free + agent.occupied(ends))
-                && snapshot.limit_allows(claim.team(), claim.cpus(), &[]),
+                && snapshot.limit_allows(
+                    claim.team(),
+                    claim.cpus(),
+                    &snapshot.holds_of_others(claim.framework),
+                ),
             is_queue: work.tasks > 1 && !work.is_gang,
             is_service: false,
         }
@@ -94,7 +98,11 @@ impl<'a> Waiter<'a> {
             role: &slot.stack.role,
             promise: Some(if slot.size.ports > 0 { PORT_IS_HELD } else { NOBODY_STARVES }),
             can_start: snapshot.candidates(slot).any(fits)
-                && snapshot.limit_allows(slot.team(), slot.size.cpus, &[]),
+                && snapshot.limit_allows(
+                    slot.team(),
+                    slot.size.cpus,
+                    &snapshot.holds_of_others(&slot.stack.framework),
+                ),
             is_queue: false,
             is_service: true,
         }

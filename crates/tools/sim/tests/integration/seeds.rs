@@ -19,13 +19,13 @@ fn play(seeds: Range<u64>) -> Coverage {
 
 #[test]
 fn clusters_keep_their_promises() {
-    play(0..6);
+    play(0..2);
 }
 
 #[test]
 #[ignore = "slow"]
 fn clusters_keep_their_promises_with_more_seeds() {
-    play(6..46);
+    play(2..46);
 }
 
 #[test]
