@@ -179,7 +179,8 @@ impl World {
 
     fn fail_check(&mut self, agent: usize, run: &Run) {
         let process = &self.hosts[agent].processes[run];
-        if let Some(task) = process.serving_instance().filter(|_| process.is_healthy.is_some()).cloned() {
+        let has_check = process.is_healthy.is_some();
+        if has_check && let Some(task) = process.serving_instance().cloned() {
             self.executor_acts(agent, run, Act::Check(task, false));
         }
     }

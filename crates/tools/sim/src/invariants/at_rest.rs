@@ -11,8 +11,12 @@ const IDLE_FOR: Millis = Millis(30_000);
 pub(crate) fn check(world: &World) -> Result<(), Violation> {
     let state = &world.master.state;
     for stack in state.stacks().filter(|stack| has_services(stack) || stack.is_detached_run) {
-        let file = world.people.files.get(&*stack.name).filter(|_| !stack.is_removing);
-        let Some(file) = file else { return require(false, "a removed stack ends", stack) };
+        require(!stack.is_removing, "a removed stack ends", stack)?;
+
+        // Only jobs have no file, and the repair removes them.
+        let Some(file) = world.people.files.get(&*stack.name) else {
+            return require(false, "a removed stack ends", stack);
+        };
         check_stack(world, &stack.name, file)?;
     }
 

@@ -136,8 +136,8 @@ impl Place {
     fn follow(&mut self, state: &State) -> bool {
         let name = SlotName::of_instance(&self.task);
         let Some(stack) = state.stack(name.stack) else { return false };
-        let service = stack.services.get(name.service).filter(|_| !stack.is_removing_service(name.service));
-        if !service.is_some_and(|service| service.slots.keys().any(|id| id.number == name.number)) {
+        let mut slots = stack.services.get(name.service).into_iter().flat_map(|service| service.slots.keys());
+        if stack.is_removing_service(name.service) || !slots.any(|id| id.number == name.number) {
             return false;
         }
 

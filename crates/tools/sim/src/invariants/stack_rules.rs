@@ -54,8 +54,11 @@ struct ServiceView<'a> {
 impl<'a> ServiceView<'a> {
     /// Returns `None` for a service that is being stopped or removed.
     fn of(state: &'a State, stack: &'a Stack, service: &str) -> Option<Self> {
-        let record = stack.services.get(service).filter(|record| !record.is_stopped)?;
-        let spec = stack.current_spec(service).filter(|_| !stack.is_removing_service(service))?;
+        let record = stack.services.get(service)?;
+        let spec = stack.current_spec(service)?;
+        if record.is_stopped || stack.is_removing_service(service) {
+            return None;
+        }
 
         let is_reachable = |task: &&Task| {
             SlotName::of_instance(&task.spec.id).service == service
