@@ -155,7 +155,7 @@ pub(crate) fn hostname(number: usize) -> Arc<str> {
     format!("host-{number}").into()
 }
 
-fn agent_spec(number: usize, host: &Host) -> AgentSpec {
+pub(crate) fn agent_spec(number: usize, host: &Host) -> AgentSpec {
     let region = fault_domain::RegionInfo { name: "region".into() };
     let zone = fault_domain::ZoneInfo { name: format!("zone-{}", host.zone) };
     let domain = Some(DomainInfo { fault_domain: Some(FaultDomain { region, zone }) });

@@ -13,6 +13,7 @@
 //! | safety | `invariants/` | What must never happen? |
 //! | liveness | `promises/` | What must happen in time? |
 //! | coverage | `coverage.rs` | Which situations have occurred? |
+//! | job logs | `replay/` | How long would the jobs of a real cluster wait? |
 //!
 //! Invariants:
 //!
@@ -43,6 +44,7 @@ mod master;
 mod people;
 mod process;
 mod promises;
+pub mod replay;
 mod rng;
 mod run;
 mod scenario;

@@ -9,6 +9,8 @@
     reason = "it is a command-line tool, which says how long it took; what it plays has its own clock"
 )]
 
+mod replay_command;
+
 use std::{
     collections::BTreeMap,
     fs,
@@ -24,7 +26,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use clap::{Parser, value_parser};
+use clap::{Parser, Subcommand, value_parser};
 use mesarch_sim::{Coverage, Options, Report, SET_ASIDE, Scenario, run};
 
 /// Interval between two progress messages.
@@ -41,8 +43,10 @@ const NO_PANIC: &str = "nothing panics";
 /// Simulates clusters in virtual time. Each seed draws a cluster, its workloads, its operators and its
 /// faults. A failing seed is shrunk to a few steps.
 #[derive(Parser)]
-#[command(name = "mesarch-sim")]
+#[command(name = "mesarch-sim", args_conflicts_with_subcommands = true)]
 struct Arguments {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// Number of seeds to run. From 2000 on, the campaign fails if a kind of step, wait or hold never occurs.
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u64).range(1..1 << 62))]
     seeds: u64,
@@ -68,6 +72,12 @@ struct Arguments {
     #[cfg(feature = "faults")]
     #[arg(long = "fault", value_name = "NAME", value_parser = fault)]
     faults: Vec<mesarch_fault_injection::Fault>,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Replays a job log in the Standard Workload Format, and compares the waits with FCFS and EASY.
+    Replay(replay_command::Arguments),
 }
 
 #[cfg(feature = "faults")]
@@ -116,6 +126,10 @@ fn main() -> ExitCode {
     #[cfg(feature = "faults")]
     for fault in &arguments.faults {
         mesarch_fault_injection::switch_on(*fault);
+    }
+
+    if let Some(Command::Replay(replay)) = &arguments.command {
+        return replay_command::run(replay);
     }
 
     let has_passed = match (&arguments.scenario, arguments.seed) {
