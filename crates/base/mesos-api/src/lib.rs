@@ -27,6 +27,7 @@ pub mod content_type;
 pub mod convert;
 pub mod essentials;
 pub mod executor;
+pub mod gang;
 pub mod json;
 pub mod link;
 mod master_identity;

@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// The size of the agent, and its timeouts and intervals in milliseconds.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Config {
     /// The resources that the agent reports to the masters.
     pub total: Resources,
@@ -35,6 +35,8 @@ pub struct Config {
     /// Messages sent less than this time before a link broke may be lost, so the agent sends them again on
     /// the next link.
     pub in_flight_window: Millis,
+    /// Returns true if a `mesos.v1.TaskInfo` is a rank of a gang. This crate decodes no protobuf.
+    pub is_gang_rank: fn(&[u8]) -> bool,
 }
 
 impl Default for Config {
@@ -46,6 +48,7 @@ impl Default for Config {
             repeat_max: Millis::from_secs(600),
             linger_max: Millis::from_secs(60),
             in_flight_window: Millis::from_secs(2),
+            is_gang_rank: |_| false,
         }
     }
 }

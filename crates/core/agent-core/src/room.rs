@@ -3,6 +3,10 @@
 //! The masters launch regular work while its victims still run. The agent therefore counts resources itself,
 //! and a launch is *blocked* until it fits. All preemptible work counts, not only known victims, so the
 //! launch may arrive before the preemption. An agent without preemptible work counts nothing.
+//!
+//! A launch that stays blocked is dropped, so that its scheduler can try another agent. The rank of a gang
+//! cannot move alone: its end would stop the other ranks, and the gang would preempt again without using an
+//! attempt. A rank therefore waits until the masters kill it at the start deadline of its job.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{Millis, Reason, Resource, Resources, TaskKey, TaskState};
@@ -23,7 +27,8 @@ pub(crate) struct BlockedLaunch {
     pub(crate) spec: ExecutorSpec,
     first: TaskKey,
     tasks: Vec<TaskRecord>,
-    deadline: Millis,
+    /// The time at which the launch is dropped; `None` for the rank of a gang.
+    deadline: Option<Millis>,
 }
 
 impl Agent {
@@ -43,8 +48,11 @@ impl Agent {
     }
 
     fn block(&mut self, now: Millis, task: TaskRecord) {
-        let deadline = now.saturating_add(BLOCKED_MAX);
-        self.deadlines.set(deadline, Deadline::Room);
+        let is_rank = (self.config.is_gang_rank)(&task.info);
+        let deadline = if is_rank { None } else { Some(now.saturating_add(BLOCKED_MAX)) };
+        if let Some(deadline) = deadline {
+            self.deadlines.set(deadline, Deadline::Room);
+        }
 
         let launch =
             self.blocked.entry(task.group.unwrap_or(task.key.launch)).or_insert_with(|| BlockedLaunch {
@@ -97,7 +105,7 @@ impl Agent {
                     room = self.room();
                     continue;
                 }
-                if out.now.mono < launch.deadline {
+                if launch.deadline.is_none_or(|deadline| out.now.mono < deadline) {
                     self.blocked.insert(id, launch);
                     continue;
                 }

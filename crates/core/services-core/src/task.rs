@@ -1,6 +1,9 @@
 //! The fields in which the task of an instance differs from its template.
 
-use mesarch_mesos_api::convert::{ResourceForm, agent_id, resources_to_v1};
+use mesarch_mesos_api::{
+    convert::{ResourceForm, agent_id, resources_to_v1},
+    gang::RANK_VARIABLE,
+};
 use mesarch_proto::instructions::{AgentPort, DataVolume, Instructions, TaskKind, data_volume::Scope};
 use mesarch_proto::mesos::v1::{
     self, CommandInfo, ContainerInfo, Environment, HealthCheck, TaskInfo,
@@ -202,7 +205,7 @@ fn environment(
     }
     if let Some(Rendezvous { hosts, port }) = gang {
         variables.extend([
-            variable("MESARCH_GANG_RANK", launch.slot.index().to_string()),
+            variable(RANK_VARIABLE, launch.slot.index().to_string()),
             variable("MESARCH_GANG_SIZE", hosts.len().to_string()),
             variable("MESARCH_GANG_HOSTS", hosts.join(",")),
             variable("MESARCH_GANG_ADDRESS", hosts[0].to_owned()),

@@ -1,5 +1,6 @@
 //! A cluster that a test controls step by step.
 
+use mesarch_state::model::stack::RunState;
 use mesarch_types::{Millis, Quantities};
 
 use crate::{
@@ -226,6 +227,12 @@ impl Cluster {
         let frameworks = self.world.works.iter().filter(|(_, work)| work.name == name);
         let tasks = frameworks.flat_map(|(framework, _)| self.world.master.state.tasks_of(framework));
         tasks.filter(|task| !task.state.is_terminal()).count()
+    }
+
+    /// Returns true if the last run of a job has failed.
+    pub fn has_failed(&self, name: &str) -> bool {
+        let job = self.world.master.state.stack(name).and_then(|stack| stack.services.get(name));
+        job.and_then(|job| job.runs.last()).is_some_and(|run| run.state == RunState::Failed)
     }
 
     /// Number of victims. An executor with its tasks counts as one.

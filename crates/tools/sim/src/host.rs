@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_agent_core::{Agent, Config, Input, Now, Output, Record, Run};
+use mesarch_mesos_api::gang;
 use mesarch_types::{AgentId, Millis, Resource, Resources, WallMillis, data::DataUse};
 
 use crate::{
@@ -111,7 +112,11 @@ impl World {
         self.note_line(format_args!("host-{agent}: the agent starts"));
         let now = self.agent_now();
         let disk = self.hosts[agent].disk.clone();
-        let config = Config { total: self.hosts[agent].total.clone(), ..Config::default() };
+        let config = Config {
+            total: self.hosts[agent].total.clone(),
+            is_gang_rank: gang::is_rank,
+            ..Config::default()
+        };
         let (core, outputs) = Agent::recover(config, now, disk);
         let runs: Vec<Run> = core.runs().map(|view| view.run).collect();
         self.hosts[agent].core = Some(core);

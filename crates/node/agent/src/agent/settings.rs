@@ -11,7 +11,7 @@ use mesarch_containers::{
     Settings,
     downloads::{self, DownloadSettings},
 };
-use mesarch_mesos_api::{convert::resources_from_v1, ports::AgentAddresses};
+use mesarch_mesos_api::{convert::resources_from_v1, gang, ports::AgentAddresses};
 use mesarch_security::SecurityMode;
 use mesarch_types::Millis;
 
@@ -31,6 +31,7 @@ pub(super) fn agent_core(options: &Options, identity: &AgentIdentity) -> Config 
         total: resources_from_v1(&identity.info.resources).unwrap_or_default(),
         registration_timeout: Millis(options.executor_registration_timeout_ms),
         repeat_first: Millis(options.update_repeat_ms),
+        is_gang_rank: gang::is_rank,
         ..Config::default()
     }
 }

@@ -25,6 +25,8 @@ const START_SECONDS: u64 = 60;
 const PATIENCE_MIN: Millis = Millis::from_secs(60);
 /// An agent keeps a launch back for up to a minute while victims end.
 const ARRIVAL_SECONDS: u64 = 90;
+/// The rank of a gang waits for victims until its start deadline, which grows with each attempt.
+const RANK_ARRIVAL_SECONDS: u64 = 630;
 
 /// A job or a framework that waits for room.
 pub(super) struct Claim<'a> {
@@ -47,7 +49,11 @@ pub(super) fn check<'a>(snapshot: &Snapshot<'a>, claims: &[Claim<'a>], deadlines
 
     for agent in snapshot.agents.iter().filter(|agent| agent.works) {
         for task in agent.tasks().filter(|task| !task.reported) {
-            deadlines.expect(LAUNCH_ARRIVES, ARRIVAL_SECONDS, &task.spec.id, task.launch);
+            let seconds = match snapshot.world.works.get(&task.framework) {
+                Some(work) if work.is_gang => RANK_ARRIVAL_SECONDS * u64::from(work.attempts.unwrap_or(1)),
+                _ => ARRIVAL_SECONDS,
+            };
+            deadlines.expect(LAUNCH_ARRIVES, seconds, &task.spec.id, task.launch);
         }
     }
 }

@@ -111,3 +111,40 @@ fn a_gang_that_loses_an_agent_starts_again_as_one() {
     cluster.run(100);
     assert_eq!((cluster.started("gang"), cluster.running("gang")), (6, 3));
 }
+
+/// A borrower that fills one agent, and that not even SIGKILL ends before this number of seconds.
+fn slow_borrower(stop_seconds: u64) -> Work {
+    Work { name: "slow", tasks: 1, cpus: 4, stop_seconds, survives_sigkill: true, ..borrower() }
+}
+
+#[test]
+fn a_rank_waits_for_victims_that_need_over_a_minute() {
+    for restarts_agent in [false, true] {
+        let mut cluster = Cluster::new(2);
+        cluster.start(slow_borrower(66));
+        let lender = cluster.agent_of("slow");
+        cluster.submit(Work { seconds: ENDLESS, ..gang("gang", "a", 2) });
+        cluster.run(3);
+        if restarts_agent {
+            cluster.restart_agent(lender);
+        }
+
+        cluster.run(200);
+        assert_eq!((cluster.started("gang"), cluster.running("gang"), cluster.preemptions()), (2, 2, 1));
+    }
+}
+
+#[test]
+fn a_gang_whose_victims_never_end_fails_after_its_attempts() {
+    let mut cluster = Cluster::new(3);
+    cluster.start(Work { tasks: 2, ..slow_borrower(ENDLESS.0) });
+    cluster.submit(Work { attempts: Some(2), seconds: ENDLESS, ..gang("gang", "a", 2) });
+
+    // Each attempt has one rank on the free agent, and waits ten minutes for the other rank.
+    cluster.run(590);
+    assert_eq!((cluster.started("gang"), cluster.active("gang"), cluster.preemptions()), (1, 2, 1));
+
+    cluster.run(1300);
+    assert_eq!((cluster.started("gang"), cluster.active("gang"), cluster.preemptions()), (2, 0, 2));
+    assert!(cluster.has_failed("gang"));
+}
