@@ -30,6 +30,7 @@
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
+//! | guarantees | `headroom.rs` | Do the guarantees of other teams allow an offer? |
 //! | spare room | `spare_room.rs` | Would the instances of a lost agent fit on the others? |
 //! | queue | `queue.rs` | Does a job wait for room without a deadline? |
 //! | gangs | `gang.rs` | How much room does a gang need, and can it ever fit? |
@@ -75,6 +76,7 @@ mod diff;
 mod discovery;
 mod explain;
 mod gang;
+mod headroom;
 mod job;
 mod mounts;
 mod open_ports;
@@ -110,6 +112,7 @@ pub use decompile::decompile;
 pub use definition::{carry_over, compile, framework_spec, is_stack_name, reserve_memory_limit};
 pub use discovery::{Endpoint, discovery_advice, ready_instances};
 pub use explain::{SinglePoint, explain, single_point_of_failure};
+pub use headroom::Headroom;
 pub use open_ports::open_ports;
 pub use plan::{plan, plan_for};
 pub use preemptible::make_preemptible;
@@ -118,7 +121,7 @@ pub use replacement::restart_time;
 pub use routes::{Affected, RouteFeed, RouteIndex, StackRoutes, overfull_networks};
 pub use schedule::next_run;
 pub use simulation::Simulation;
-pub use spare_room::services_without_spare_room;
+pub use spare_room::{Shortage, services_without_spare_room};
 pub use survey::{Finding, Survey, find_conflicts, locate, remaining_copy, unlocated_volumes};
 pub use tags::{TagCheck, TagOutcome, TagQuery, check_tags};
 pub use task::pull_task;

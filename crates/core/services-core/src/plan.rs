@@ -13,10 +13,11 @@ use mesarch_state::{
     command::{ServiceAction, StepStack},
     model::stack::{
         Instance, Location, PortRange, RunState, Service, ServiceSpec, SlotId, Stack, StopReason, VolumeUse,
+        WaitReason,
     },
 };
 use mesarch_types::{
-    AgentCondition, AgentId,
+    AgentCondition, AgentId, Quantities,
     acl::Permissions,
     data::VolumeKind,
     text::{first_few, port_ranges},
@@ -24,11 +25,13 @@ use mesarch_types::{
 };
 
 use crate::{
+    agents::resources::quota_of,
     data,
     decision::Decision,
     definition::stops_first_by_default,
     diff::differences,
     explain::{REMAPPING_HIDES, explain},
+    headroom::Headroom,
     mounts, preemptible, pull,
     routes::ExternalNetworks,
     schedule::next_run,
@@ -61,6 +64,8 @@ struct ServiceTrace {
     least_ready: Option<usize>,
     /// The reason why the rollout or the run would fail. The plan leaves out what follows.
     failure: Option<String>,
+    /// The reason why a slot gets no offer, at the failure or else at the end.
+    withheld_offer: Option<String>,
 }
 
 #[derive(Default)]
@@ -96,11 +101,12 @@ pub fn plan_for(
     for service in &names {
         let trace = recorder.traces.remove(service).unwrap_or_default();
         let (change, differences) = compare(before, &changed, service);
-        let obstacles = match &trace.failure {
+        let mut obstacles = match &trace.failure {
             Some(failure) => vec![failure.clone()],
             None if is_complete => obstacles(&simulation, name, service).unwrap_or_default(),
             None => Vec::new(),
         };
+        obstacles.extend(trace.withheld_offer.clone());
         if change == Change::Unchanged && trace.starts + trace.stops == 0 && obstacles.is_empty() {
             continue;
         }
@@ -332,11 +338,28 @@ impl Recorder {
             work += work_of(&simulation.state, &stack, &decision);
 
             if !has_changed && !simulation.run_programs(name) {
+                self.record_withheld_offers(&simulation.state, &stack, &decision);
                 let Some(timer) = decision.timer else { return true };
                 simulation.now = timer;
             }
         }
         false
+    }
+
+    /// Records why a stack that has come to rest does not get the offers that it wants.
+    fn record_withheld_offers(&mut self, state: &State, stack: &Stack, decision: &Decision) {
+        let wanted = decision.wanted.iter().map(|(_, resources)| quota_of(resources));
+        let needs = wanted.fold(Quantities::default(), |sum, needs| sum.saturating_add(&needs));
+        let shortage = Headroom::of(state).unreserved_shortage(&stack.role, &needs);
+
+        for (name, service) in &stack.services {
+            let trace = self.traces.entry(name.clone()).or_default();
+            let awaits_offer =
+                service.slots.values().any(|slot| matches!(slot.wait, Some((WaitReason::Offer, _))));
+            if trace.failure.is_none() {
+                trace.withheld_offer = if awaits_offer { shortage.clone() } else { None };
+            }
+        }
     }
 
     /// `stack` is from before the step.

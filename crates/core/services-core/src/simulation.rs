@@ -1,4 +1,5 @@
-//! A copy of the cluster in virtual time, in which offers come at once and the caller plays the programs.
+//! A copy of the cluster in virtual time, in which the caller plays the programs. Offers come at once, unless
+//! the guarantees of other roles forbid them.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +16,11 @@ use mesarch_types::{
 use prost::Message;
 
 use crate::{
+    agents::resources::quota_of,
     context::Inputs,
     decision::{Decision, decide},
+    headroom::Headroom,
+    placement::demand::service_with_gang,
     survey::{Survey, locate},
 };
 
@@ -95,7 +99,8 @@ impl Simulation {
     /// Returns true if an offer was possible. Other frameworks lose their offers, as they would after some
     /// time.
     fn offer(&mut self, stack: &Stack, wanted: &[(AgentId, Resources)]) -> bool {
-        if wanted.is_empty() {
+        let allowed = self.allowed(stack, wanted);
+        if allowed.is_empty() {
             return false;
         }
 
@@ -103,7 +108,7 @@ impl Simulation {
             offers: self.state.offers().map(|offer| offer.id.clone()).collect(),
         }));
 
-        let items = wanted.iter().filter_map(|(agent, resources)| {
+        let items = allowed.into_iter().filter_map(|(agent, resources)| {
             Some(OfferItem {
                 framework: stack.framework.clone(),
                 role: stack.role.clone(),
@@ -116,6 +121,31 @@ impl Simulation {
         let issue = IssueOffers { policy: self.state.policy_version(), items: items.collect() };
         let outcome = self.apply(Command::IssueOffers(issue));
         matches!(outcome, Outcome::Issued(results) if results.iter().any(Result::is_ok))
+    }
+
+    /// Returns the part of `wanted` that the guarantees of other roles allow.
+    fn allowed<'w>(
+        &self,
+        stack: &Stack,
+        wanted: &'w [(AgentId, Resources)],
+    ) -> Vec<&'w (AgentId, Resources)> {
+        let mut allowed = Vec::new();
+        if wanted.is_empty() {
+            return allowed;
+        }
+
+        let mut headroom = Headroom::of(&self.state);
+        for item @ (_, resources) in wanted {
+            if headroom.take(&stack.role, &quota_of(resources)) {
+                allowed.push(item);
+            }
+        }
+
+        // A gang is offered room for all its tasks or nothing.
+        if allowed.len() < wanted.len() && service_with_gang(&self.state, stack).is_some() {
+            allowed.clear();
+        }
+        allowed
     }
 
     /// Records an update of a task. `status` has its further fields.

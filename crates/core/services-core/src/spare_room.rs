@@ -2,15 +2,13 @@
 //!
 //! For each agent, its instances are packed into the free resources of the others, the largest first. This is
 //! an estimate: the scheduler chooses in another order, and also needs ports. Offers and preemptible work
-//! count as free. Quota does not matter, because a successor gets that of the lost instance.
+//! count as free. The team's limit does not matter, because a successor gets the quota of the lost instance.
+//! The unused guarantees of other teams do, because the allocator keeps free resources for them.
 //!
 //! Only a lack of room is reported. An instance that no other agent could take even if it were empty is bound
 //! by its definition, or the cluster has one agent, and its owner knows that.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use mesarch_state::{State, model::Agent};
 use mesarch_types::{AgentId, ConditionsByAgent, Millis, Quantities, WallMillis};
@@ -18,10 +16,11 @@ use mesarch_types::{AgentId, ConditionsByAgent, Millis, Quantities, WallMillis};
 use crate::{
     agents::{
         filter,
-        resources::{could_fit, free_resources},
+        resources::{could_fit, free_resources, quota_of},
     },
     context::{Context, Inputs, ServiceView, Target},
     data::{self, Binding},
+    headroom::Headroom,
 };
 
 /// Maximum number of times that an instance is tried on an agent. The remaining instances are not reported.
@@ -38,11 +37,20 @@ struct Movable<'a> {
 /// The successors that each agent gets after one loss.
 type Successors<'a> = BTreeMap<&'a AgentId, Vec<Movable<'a>>>;
 
-/// Returns the names of the stack and of the service for each service that would lack room.
+/// The reason why the successor of an instance could not start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Shortage {
+    /// No suitable agent has enough free resources.
+    Room,
+    /// The free resources are kept for the guarantees of other roles.
+    Guarantees,
+}
+
+/// Returns the services that would lack room, by the names of the stack and of the service.
 pub fn services_without_spare_room(
     state: &State,
     conditions: &ConditionsByAgent,
-) -> BTreeSet<(String, String)> {
+) -> BTreeMap<(String, String), Shortage> {
     let inputs =
         Inputs { now: Millis::ZERO, wall: WallMillis(0), conditions, last_shortage: None, pulls: None };
     let contexts: Vec<_> = state
@@ -55,7 +63,7 @@ pub fn services_without_spare_room(
         views.extend(context.stack.services.keys().filter_map(|name| ServiceView::new(context, name)));
     }
 
-    let mut lacking = BTreeSet::new();
+    let mut lacking = BTreeMap::new();
     if views.is_empty() {
         return lacking;
     }
@@ -63,14 +71,23 @@ pub fn services_without_spare_room(
     let mut agents: Vec<_> = state.agents().filter(|agent| agent.accepts_tasks()).collect();
     agents.sort_by_cached_key(|agent| Reverse(agent.available().size_of("cpus")));
 
+    let headroom = Headroom::of(state);
     let mut tries_left = TRIES_MAX;
     for (lost, mut instances) in movable_by_agent(&views) {
+        let Some(lost) = state.agent(lost) else { continue };
         instances.sort_by_key(|movable| Reverse((movable.needs().get("cpus"), movable.needs().get("mem"))));
         let mut successors = Successors::new();
+        let mut headroom = headroom.without(state, lost);
+
         for movable in instances {
-            let others = agents.iter().copied().filter(|agent| agent.id != *lost);
-            if place_successor(movable, others, &mut successors, &mut tries_left) == Attempt::NoRoom {
-                lacking.insert((movable.view.context.stack.name.to_string(), movable.view.name.to_owned()));
+            let others = agents.iter().copied().filter(|agent| agent.id != lost.id);
+            let attempt = place_successor(movable, others, &mut successors, &mut headroom, &mut tries_left);
+            let Attempt::Lacks(shortage) = attempt else { continue };
+
+            // A lower guarantee does not help a service that also lacks room.
+            let name = (movable.view.context.stack.name.to_string(), movable.view.name.to_owned());
+            if shortage == Shortage::Room || !lacking.contains_key(&name) {
+                lacking.insert(name, shortage);
             }
         }
     }
@@ -94,10 +111,9 @@ fn movable_by_agent<'a>(views: &'a [ServiceView<'a>]) -> BTreeMap<&'a AgentId, V
 }
 
 /// The result of [`place_successor`].
-#[derive(PartialEq, Eq)]
 enum Attempt {
     Placed,
-    NoRoom,
+    Lacks(Shortage),
     NoSuitableAgent,
     OutOfTries,
 }
@@ -107,6 +123,7 @@ fn place_successor<'a>(
     movable: Movable<'a>,
     agents: impl Iterator<Item = &'a Agent>,
     successors: &mut Successors<'a>,
+    headroom: &mut Headroom,
     tries_left: &mut usize,
 ) -> Attempt {
     let mut attempt = Attempt::NoSuitableAgent;
@@ -120,11 +137,19 @@ fn place_successor<'a>(
         if !movable.suits(agent, earlier) {
             continue;
         }
-        if movable.has_room(agent, earlier) {
+        let Some(unreserved) = movable.fit(agent, earlier) else {
+            if matches!(attempt, Attempt::NoSuitableAgent) {
+                attempt = Attempt::Lacks(Shortage::Room);
+            }
+            continue;
+        };
+        if headroom.take(&movable.view.context.stack.role, &unreserved) {
             successors.entry(&agent.id).or_default().push(movable);
             return Attempt::Placed;
         }
-        attempt = Attempt::NoRoom;
+
+        // Another agent may have a reservation for the team.
+        attempt = Attempt::Lacks(Shortage::Guarantees);
     }
     attempt
 }
@@ -141,9 +166,18 @@ impl Movable<'_> {
             && could_fit(self.view, self.target, agent)
     }
 
-    fn has_room(&self, agent: &Agent, earlier: &[Self]) -> bool {
-        let needed =
-            earlier.iter().fold(self.needs().clone(), |sum, other| sum.saturating_add(other.needs()));
-        free_resources(agent, &self.view.context.stack.role).quantities().contains(&needed)
+    /// Returns the unreserved resources that the successor takes on an agent; `None` if it has no room there.
+    fn fit(&self, agent: &Agent, earlier: &[Self]) -> Option<Quantities> {
+        let taken =
+            earlier.iter().fold(Quantities::default(), |sum, other| sum.saturating_add(other.needs()));
+        let free = free_resources(agent, &self.view.context.stack.role);
+        let amounts = free.quantities();
+        if !amounts.contains(&taken.saturating_add(self.needs())) {
+            return None;
+        }
+
+        // Instances use reservations first.
+        let reserved = amounts.saturating_sub(&quota_of(&free)).saturating_sub(&taken);
+        Some(self.needs().saturating_sub(&reserved))
     }
 }

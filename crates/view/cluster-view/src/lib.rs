@@ -42,6 +42,7 @@ pub use lookup::QueryError;
 pub use mesarch_proto::cluster::{
     agent::State as AgentState, framework::State as FrameworkState, stack::State as StackState,
 };
+pub use mesarch_services_core::Shortage;
 pub use stacks::{ServiceRow, StackRow};
 pub use summary::{Failures, Totals};
 pub use view::{AgentRow, FrameworkRow, TaskRow, View, framework_in_path};

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use mesarch_proto::cluster::{Capacity, Failure, Summary};
-use mesarch_services_core::services_without_spare_room;
+use mesarch_services_core::{Shortage, services_without_spare_room};
 use mesarch_types::TaskState;
 
 use crate::{
@@ -106,18 +106,19 @@ impl View {
         reasons
     }
 
-    /// Returns the services that would lack room after the loss of one agent, as `STACK/SERVICE`.
-    pub fn services_without_spare_room(&self) -> &[String] {
-        self.without_spare_room.get_or_init(|| self.find_without_spare_room())
+    /// Returns the services that would have this shortage after the loss of one agent, as `STACK/SERVICE`.
+    pub fn services_without_spare_room(&self, shortage: Shortage) -> Vec<String> {
+        let all = self.without_spare_room.get_or_init(|| self.find_without_spare_room());
+        all.iter().filter(|(_, own)| *own == shortage).map(|(name, _)| name.clone()).collect()
     }
 
     /// Hidden services compete for the same room, but are not named.
-    fn find_without_spare_room(&self) -> Vec<String> {
+    fn find_without_spare_room(&self) -> Vec<(String, Shortage)> {
         let Some(state) = &self.state_with_load else { return Vec::new() };
         services_without_spare_room(state, &self.conditions)
             .into_iter()
-            .filter(|(stack, _)| self.state.stack(stack).is_some())
-            .map(|(stack, service)| format!("{stack}/{service}"))
+            .filter(|((stack, _), _)| self.state.stack(stack).is_some())
+            .map(|((stack, service), shortage)| (format!("{stack}/{service}"), shortage))
             .collect()
     }
 
@@ -162,7 +163,8 @@ impl View {
             queue,
             queue_since: waiting.iter().map(|entry| entry.since).reduce(f64::min),
             agents_without_limits: totals.agents_without_limits,
-            services_without_spare_room: self.services_without_spare_room().to_vec(),
+            services_without_spare_room: self.services_without_spare_room(Shortage::Room),
+            services_blocked_by_guarantees: self.services_without_spare_room(Shortage::Guarantees),
         }
     }
 }

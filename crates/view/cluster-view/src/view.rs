@@ -13,6 +13,7 @@ use std::{
 use foldhash::fast::FixedState;
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::{cluster::Problem, fields};
+use mesarch_services_core::Shortage;
 use mesarch_state::{
     Published, State, Viewer,
     model::{
@@ -66,7 +67,7 @@ pub struct View {
     /// Numbers of agents by state.
     pub agent_counts: BTreeMap<AgentState, usize>,
     totals: OnceLock<Totals>,
-    pub(crate) without_spare_room: OnceLock<Vec<String>>,
+    pub(crate) without_spare_room: OnceLock<Vec<(String, Shortage)>>,
     pub(crate) stacks: OnceLock<Vec<StackRow>>,
     pub(crate) cached_row_problems: OnceLock<Vec<Problem>>,
     pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,

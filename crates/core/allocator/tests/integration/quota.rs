@@ -1,6 +1,7 @@
 //! Tests quota over time: withheld resources, and their release.
 
-use mesarch_types::{AgentId, AgentView, FrameworkId, Millis, Quota, Role};
+use mesarch_allocator::allowed_by_guarantees;
+use mesarch_types::{AgentId, AgentView, FrameworkId, Millis, Quota, Resources, Role};
 
 use crate::world::{MANY, World, agent, framework, r};
 
@@ -143,4 +144,23 @@ fn headroom_is_released_even_if_an_offer_is_rejected() {
     world.allocator.mark_dirty(&plans[0].agent);
     world.advance(1000);
     world.expect(&[("f", "a", "n1", "cpus:2;mem:4096"), ("f", "a", "n2", "cpus:4;mem:4096")]);
+}
+
+#[test]
+fn the_public_rule_of_guarantees_predicts_the_offers() {
+    let cpus = |number: u32| format!("cpus:{number}");
+    for own in [0, 1, 3, 6] {
+        for other in [0, 1, 3, 6] {
+            let mut world = World::default();
+            world.allocator.set_quota(quota("own", &cpus(own), ""));
+            world.allocator.set_quota(quota("other", &cpus(other), ""));
+            world.add_framework("f", &["own"]);
+            world.add_agent("n1", &cpus(4));
+            world.advance(1000);
+
+            let offered = Resources::sum(world.offered.values()).size_of("cpus");
+            let [free, all, own] = [4, own + other, own].map(|number| r(&cpus(number)).quantities());
+            assert_eq!(allowed_by_guarantees(&free, &all, &own).get("cpus"), offered, "{own:?} of {all:?}");
+        }
+    }
 }

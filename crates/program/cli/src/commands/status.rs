@@ -62,6 +62,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
         let mut warnings = masters::warnings(operator.access(), &summary.masters).await;
         warnings.extend(limits_warning(&summary));
         warnings.extend(spare_room_warning(&summary.services_without_spare_room));
+        warnings.extend(guarantees_warning(&summary.services_blocked_by_guarantees));
         let status = Status { cluster: cluster.clone(), summary, warnings };
         let text = match arguments.output {
             Output::Json => format!("{}\n", serde_json::to_string_pretty(&status)?),
@@ -84,6 +85,18 @@ fn spare_room_warning(services: &[String]) -> Option<String> {
     Some(format!(
         "the loss of one agent would leave no room for {}; add an agent, reserve less, or make batch work \
          preemptible",
+        first_few(services)
+    ))
+}
+
+fn guarantees_warning(services: &[String]) -> Option<String> {
+    if services.is_empty() {
+        return None;
+    }
+
+    Some(format!(
+        "after the loss of one agent, the unused guarantees of other roles would keep {} from returning; add an \
+         agent, lower these guarantees, or give the team a guarantee of its own",
         first_few(services)
     ))
 }

@@ -41,7 +41,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("mesos-api", &["types", "proto"]),
     ("http-server", &["types", "proto", "security", "telemetry", "mesos-api"]),
     ("libprocess", &["proto", "security", "mesos-api"]),
-    ("services-core", &["fault-injection", "types", "proto", "routes", "state", "mesos-api"]),
+    ("services-core", &["fault-injection", "types", "proto", "routes", "allocator", "state", "mesos-api"]),
     ("render", &["types", "proto", "state", "mesos-api"]),
     ("compose", &["types", "proto"]),
     ("cluster-view", &["types", "proto", "allocator", "state", "mesos-api", "services-core", "compose"]),

@@ -1,6 +1,7 @@
 //! The list of problems on the overview.
 
 use maud::{Markup, html};
+use mesarch_cluster_view::Shortage;
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_types::{WallMillis, text::first_few};
 
@@ -60,12 +61,22 @@ impl PageContext {
     }
 
     pub(super) fn spare_room_warning(&self) -> Markup {
-        let services = self.view.services_without_spare_room();
+        let services = self.view.services_without_spare_room(Shortage::Room);
+        let blocked = self.view.services_without_spare_room(Shortage::Guarantees);
         html! {
             @if !services.is_empty() {
                 p.note.warn {
                     b { "The loss of one agent would leave no room for " (first_few(services)) ". " }
                     "Add an agent, reserve less, or make batch work preemptible."
+                }
+            }
+            @if !blocked.is_empty() {
+                p.note.warn {
+                    b {
+                        "After the loss of one agent, the unused guarantees of other roles would keep "
+                        (first_few(blocked)) " from returning. "
+                    }
+                    "Add an agent, lower these guarantees, or give the team a guarantee of its own."
                 }
             }
         }

@@ -94,7 +94,7 @@ fn a_job_is_behind_the_tasks_on_its_agents() {
     assert_eq!(lines(&browser(&shop.cluster, None, &["shop"])), ["1 shop/web room: tasks of small"]);
 }
 
-fn guarantee(cluster: &mut Cluster, role: &str, amounts: &str) {
+pub(crate) fn guarantee(cluster: &mut Cluster, role: &str, amounts: &str) {
     let amounts = amounts.parse().expect("well-formed");
     let quota = Quota::new(role.into(), amounts, Default::default()).expect("a valid quota");
     cluster

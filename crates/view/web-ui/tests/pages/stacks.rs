@@ -533,6 +533,12 @@ fn the_overview_warns_if_the_loss_of_an_agent_would_leave_no_room() {
     shop.act([CompleteSlot(SLOT), CompleteRollout]);
 
     let spare = shop.cluster.agent("node2", "z", "cpus:1;mem:1024;ports:[80-80]");
+    let warning = "guarantees of other roles would keep shop/web from returning";
+    assert!(!shop.cluster.browser(None).open("/").html.contains(warning));
+    crate::queue::guarantee(&mut shop.cluster, "ops", "cpus:1");
+    assert_contains(&shop.cluster.browser(None).open("/").html, warning);
+    assert_eq!(shop.view_after(0).summary(&healthy()).services_blocked_by_guarantees, ["shop/web"]);
+
     let batch = shop.cluster.framework("batch", "bob", "batch");
     shop.cluster.launch(&batch, &spare, &["task".into()], None);
     assert_contains(&shop.cluster.browser(None).open("/").html, "would leave no room for shop/web");
