@@ -203,7 +203,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: 'A drain in {{ $labels.job }} waits for a framework'
+          summary: 'A drain in {{ $labels.job }} waits for a service or a framework'
           runbook: ops/docs/reference/alerts.md#mesarchdrainstuck
 
       - alert: MesarchAgentNotScraped

@@ -298,13 +298,24 @@ impl View {
         Some((service, fingerprint))
     }
 
+    /// The time at which a drain began, or at which the last task ended on its agent.
+    pub(crate) fn last_drain_progress(&self, row: &AgentRow) -> Option<WallMillis> {
+        self.tasks_on(row).filter_map(TaskRow::ended).chain(row.since).max()
+    }
+
     fn stuck_drain(&self, row: &AgentRow) -> Option<Problem> {
+        if row.state != AgentState::Draining {
+            return None;
+        }
+        if row.tasks > 0 {
+            return self.drain_without_successor(row);
+        }
         // A user who does not see all tasks cannot know that they have ended.
-        if row.state != AgentState::Draining || row.tasks > 0 || self.is_restricted {
+        if self.is_restricted {
             return None;
         }
 
-        let since = self.tasks_on(row).filter_map(TaskRow::ended).chain(row.since).max();
+        let since = self.last_drain_progress(row);
         if since?.0 + DRAIN_WAIT_MS >= self.built.0 {
             return None;
         }

@@ -61,8 +61,6 @@ pub const SET_ASIDE: &[&str] = &[
     starvation::PORT_IS_HELD,
     work::HOLD_ENDS,
     work::HOPELESS_HOLDS_YIELD,
-    status::STUCK_DRAIN_IS_NAMED,
-    status::DELAYED_START_IS_NAMED,
     status::GOOD_MOMENT_HIDES_NOTHING,
     status::TAKEN_PORT_IS_NAMED,
     status::PREDECESSOR_EXISTS,

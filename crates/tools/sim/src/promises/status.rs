@@ -22,11 +22,10 @@ use crate::{
     scenario::BROKEN,
 };
 
-pub(super) const DELAYED_START_IS_NAMED: &str =
-    "status names each new service that has not started for a minute";
+const DELAYED_START_IS_NAMED: &str = "status names each new service that has not started for a minute";
 pub(super) const GOOD_MOMENT_HIDES_NOTHING: &str = "one good moment does not hide an outage from status";
 const OUTAGE_IS_NAMED: &str = "status names each service that has been down for a minute";
-pub(super) const STUCK_DRAIN_IS_NAMED: &str = "status names each drain that has been stuck for a minute";
+const STUCK_DRAIN_IS_NAMED: &str = "status names each drain that has been stuck for a minute";
 const REASON_IS_TRUE: &str = "the reason of a wait is true";
 pub(super) const TAKEN_PORT_IS_NAMED: &str = "a slot that lacks only its port says so";
 pub(super) const PREDECESSOR_EXISTS: &str = "a slot waits only for a predecessor that exists";

@@ -60,7 +60,7 @@ impl StackRow {
     }
 
     /// Explains why a slot gets no new instance.
-    fn wait_text(&self, view: &View, service: &ServiceRow, id: SlotId, slot: &Slot) -> String {
+    pub(super) fn wait_text(&self, view: &View, service: &ServiceRow, id: SlotId, slot: &Slot) -> String {
         if let Some(pause) = self.stack.pause {
             return format!("the stack is {pause}");
         }
@@ -143,7 +143,7 @@ impl StackRow {
         ))
     }
 
-    fn failure_text(&self, slot: &Slot) -> Option<String> {
+    pub(super) fn failure_text(&self, slot: &Slot) -> Option<String> {
         let end = slot.last_end.as_ref().filter(|_| slot.failures > 0)?;
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
         Some(self.with_detail(format!("failed{times}"), &end.message))

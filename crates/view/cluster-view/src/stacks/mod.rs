@@ -3,6 +3,7 @@
 //!
 //! Rows are built at their first use. Texts for people are written only for the stacks in an answer.
 
+mod drains;
 mod messages;
 mod problems;
 mod revisions;
@@ -32,6 +33,8 @@ const CRASH_LOOP_FAILURES: u32 = 2;
 const OFFER_WAIT_MS: u64 = MINUTE_MS;
 /// Duration of an outage from which a service is down, in milliseconds.
 const DOWN_AFTER_MS: u64 = MINUTE_MS;
+/// Time that a new service may take until its first instance is ready, in milliseconds.
+const FIRST_START_MS: u64 = MINUTE_MS;
 
 /// A stack.
 #[derive(Debug)]
@@ -363,7 +366,29 @@ impl View {
             !instance.is_reachable || instance.is_healthy == Some(false) || is_overdue
         };
         let is_paused = (stack.pause.is_some() || self.leader_has_shortage) && instances.is_empty();
-        is_crashing || is_blocked || is_paused || instances.iter().any(is_broken)
+        is_crashing
+            || is_blocked
+            || is_paused
+            || instances.iter().any(is_broken)
+            || self.starts_late(stack, service)
+    }
+
+    /// Returns true if a service has never been ready, a minute after its first rollout began. The reasons of
+    /// its waits may change meanwhile, so their ages say nothing.
+    fn starts_late(&self, stack: &Stack, service: &ServiceRow) -> bool {
+        let record = &service.record;
+        if record.has_been_ready {
+            return false;
+        }
+
+        // A further deploy begins a new rollout, but must not restart the minute.
+        let first =
+            stack.revisions.iter().find(|(_, revision)| revision.services.contains_key(&service.name));
+        let began = match first {
+            Some((number, revision)) if record.revision != Some(*number) => revision.at,
+            _ => record.rollout.since,
+        };
+        self.built.0.saturating_sub(began.0) > FIRST_START_MS
     }
 }
 

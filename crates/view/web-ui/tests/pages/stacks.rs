@@ -153,8 +153,12 @@ impl Shop {
     }
 
     fn stage(&mut self) -> TaskId {
+        let stack = self.cluster.state.stack("shop").expect("created");
+        self.stage_in(*stack.services["web"].slots.keys().next().expect("a slot"))
+    }
+
+    fn stage_in(&mut self, slot: SlotId) -> TaskId {
         let stack = self.cluster.state.stack("shop").expect("created").clone();
-        let slot = *stack.services["web"].slots.keys().next().expect("a slot");
         let id =
             stack.task_id("web", slot, stack.current_spec("web").expect("defined").template.fingerprint, 0);
         let overlay = v1::TaskInfo {
@@ -274,18 +278,40 @@ fn an_update_that_keeps_a_service_down_names_its_deadline_and_the_way_back() {
 }
 
 #[test]
-fn a_start_is_a_problem_only_if_it_takes_too_long() {
-    let mut shop = Shop::new(service(1), false);
-    shop.expect(StackState::Updating, Rollout::Updating, &[]);
-    assert_eq!(shop.web().slots[0].reason, "waits for an offer");
+fn a_further_start_is_a_problem_only_if_it_takes_too_long() {
+    let mut spec = service(1);
+    spec.template.volumes.clear();
+    let mut shop = Shop::new(spec, false);
+    shop.launch(Some(true));
+    shop.act([CompleteSlot(SLOT), CompleteRollout]);
+
+    shop.change(StackChange::Scale("web".into(), 2));
+    let second = SlotId { number: 2, ..SLOT };
     for (reason, seconds) in [(WaitReason::Offer, 60), (WaitReason::Digest, 600)] {
-        shop.act([SetWait(SLOT, Some(reason))]);
+        shop.act([SetWait(second, Some(reason))]);
         assert_eq!(shop.problems_after(seconds), []);
         assert_eq!(shop.problems_after(seconds + 1), MISSING);
     }
-    let task = shop.launch(None);
-    assert_eq!((shop.slots(), shop.problems_after(600)), (vec![SlotState::Starting], vec![]));
+
+    shop.agent = shop.cluster.agent("node2", "z", "cpus:8;mem:1024");
+    let task = shop.stage_in(second);
+    shop.report(&task, None);
+    assert_eq!(shop.problems_after(600), []);
     assert_eq!(shop.problems_after(601), MISSING);
+}
+
+#[test]
+fn a_new_service_is_a_problem_if_it_is_not_ready_after_a_minute() {
+    let mut shop = Shop::new(service(1), false);
+    shop.expect(StackState::Updating, Rollout::Updating, &[]);
+    assert_eq!(shop.web().slots[0].reason, "waits for an offer");
+    assert_eq!(shop.problems_after(60), []);
+    assert_eq!(shop.problems_after(61), MISSING);
+
+    let task = shop.launch(None);
+    assert_eq!((shop.slots(), shop.problems_after(60)), (vec![SlotState::Starting], vec![]));
+    assert_eq!(shop.problems_after(61), MISSING);
+
     shop.report(&task, Some(true));
     shop.act([CompleteSlot(SLOT), CompleteRollout]);
     assert_eq!(shop.problems_after(601), []);
@@ -575,12 +601,22 @@ fn a_stack_has_an_exact_name_and_its_framework_a_short_id_and_no_problems() {
 }
 
 #[test]
-fn a_drain_that_waits_for_an_instance_is_not_stuck() {
+fn a_drain_is_stuck_if_an_instance_has_no_successor_for_a_minute() {
     let (mut shop, _) = Shop::running();
     assert!(shop.cluster.browser(None).open("/ui/agents/node1/drain").html.contains("move first"));
     let drain =
         DrainAgent { agent: shop.agent.clone(), max_grace_ns: None, mark_gone: false, deadline: None };
     shop.cluster.operate("ann", Command::DrainAgent(drain));
+    shop.act([SetWait(SLOT, Some(WaitReason::NoAgent))]);
+    assert_eq!(shop.problems_after(59), []);
+
+    let problem = shop.view_after(61).problems(&healthy()).remove(0);
+    assert_eq!((problem.code(), &problem.ids), (Code::DrainStuck, &vec![shop.agent.to_string()]));
+    assert_contains(&problem.cause, "shop/web");
+    assert_contains(&problem.consequence, "no agent is active");
+
+    // An instance that cannot move waits for the other tasks, such as jobs that may finish.
+    shop.act([SetWait(SLOT, Some(WaitReason::DrainOrder))]);
     assert_eq!(shop.problems_after(300), []);
 }
 
