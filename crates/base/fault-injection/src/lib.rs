@@ -10,7 +10,7 @@
 //! - This crate has no dependencies.
 
 #[cfg(feature = "on")]
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A guarantee that can be broken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,11 +72,25 @@ pub enum Fault {
     NoHolds,
     /// A gang is launched although only some of its tasks have room.
     PartialGang,
+    /// A slot of a service owns no quota, and competes as new work after a loss or in a drain.
+    ReleaseSlotQuota,
+    /// An agent that joins or returns is offered before the stacks have seen it.
+    OfferArrivalsAtOnce,
+    /// A new service does not pass the hold of a job.
+    ServicesAwaitHolds,
+    /// A hold waits for any task that belongs to no service.
+    EndlessPatience,
+    /// A hold for new work gathers room although the limit of its team does not let it start.
+    GatherBeyondLimit,
+    /// A task with any time limit may use held room.
+    BackfillAnyLimit,
+    /// No task may use held room.
+    NoBackfill,
 }
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 34] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
@@ -104,6 +118,13 @@ impl Fault {
         Self::PreemptAll,
         Self::NoHolds,
         Self::PartialGang,
+        Self::ReleaseSlotQuota,
+        Self::OfferArrivalsAtOnce,
+        Self::ServicesAwaitHolds,
+        Self::EndlessPatience,
+        Self::GatherBeyondLimit,
+        Self::BackfillAnyLimit,
+        Self::NoBackfill,
     ];
 
     /// Name of the fault on the command line.
@@ -136,6 +157,13 @@ impl Fault {
             Self::PreemptAll => "preempt-all",
             Self::NoHolds => "no-holds",
             Self::PartialGang => "partial-gang",
+            Self::ReleaseSlotQuota => "release-slot-quota",
+            Self::OfferArrivalsAtOnce => "offer-arrivals-at-once",
+            Self::ServicesAwaitHolds => "services-await-holds",
+            Self::EndlessPatience => "endless-patience",
+            Self::GatherBeyondLimit => "gather-beyond-limit",
+            Self::BackfillAnyLimit => "backfill-any-limit",
+            Self::NoBackfill => "no-backfill",
         }
     }
 
@@ -147,7 +175,7 @@ impl Fault {
 
 /// Enabled faults, one bit each.
 #[cfg(feature = "on")]
-static ENABLED: AtomicU32 = AtomicU32::new(0);
+static ENABLED: AtomicU64 = AtomicU64::new(0);
 
 /// Enables a fault in this process.
 #[cfg(feature = "on")]

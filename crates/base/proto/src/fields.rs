@@ -7,7 +7,7 @@
 use prost::Message;
 
 use crate::{
-    mesos::v1::{KillPolicy, container_info::DockerInfo},
+    mesos::v1::{DurationInfo, KillPolicy, container_info::DockerInfo},
     wire::{self, Records, Value},
 };
 
@@ -122,6 +122,11 @@ impl<'a> TaskInfo<'a> {
     /// `kill_policy`
     pub fn kill_policy(self) -> Option<KillPolicy> {
         KillPolicy::decode(field(self.0, &[12])?).ok()
+    }
+
+    /// `max_completion_time`
+    pub fn max_completion_time(self) -> Option<DurationInfo> {
+        DurationInfo::decode(field(self.0, &[14])?).ok()
     }
 
     /// Returns the message without `data`, `executor.data` and the contents of files

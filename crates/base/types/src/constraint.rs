@@ -226,7 +226,6 @@ mod tests {
             hostname: "host-1".into(),
             attributes: parse_attributes(attributes).expect("good").into(),
             total: Resources::default(),
-            replaced: Vec::new(),
             capabilities: AgentCapabilities::all(),
             active: true,
             region: region.map(Arc::from),

@@ -1,11 +1,13 @@
 //! The work for which a framework waits, and the hold that gathers room for it.
 
+pub mod level_1;
+
 use std::collections::BTreeSet;
 
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use crate::{AgentId, Millis, Quantities, Resources};
+use crate::{AgentId, Millis, Quantities, Resources, Role, cbor};
 
 /// The tasks that a framework wants to launch next.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
@@ -16,7 +18,7 @@ pub struct Demand {
     /// The size of one task.
     #[n(1)]
     pub size: Quantities,
-    /// Number of tasks that must start together.
+    /// Number of tasks. Those of new work must start together, and those of owed slots are independent.
     #[n(2)]
     pub tasks: u32,
     /// The agents that can take a task; `None` if the framework's offer constraints decide.
@@ -28,12 +30,39 @@ pub struct Demand {
     /// Maximum number of the tasks on one agent.
     #[n(10)]
     pub tasks_per_agent: Option<u32>,
+    /// The fixed ports of a task. It needs only those that its agent offers.
+    #[cbor(n(11), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
+    /// The part of `size` for which the team's limit is charged already.
+    #[cbor(n(12), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "Quantities::is_empty")]
+    pub granted: Quantities,
+    /// The time limit of a task with its grace period; `None` if it has no limit.
+    #[n(13)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub duration: Option<Millis>,
 }
 
 impl Demand {
     /// The demand of a job for one task on any agent.
     pub fn one_task(size: Quantities) -> Self {
-        Self { kind: DemandKind::Job, size, tasks: 1, agents: None, submitted: None, tasks_per_agent: None }
+        Self {
+            kind: DemandKind::Job,
+            size,
+            tasks: 1,
+            agents: None,
+            submitted: None,
+            tasks_per_agent: None,
+            ports: Vec::new(),
+            granted: Quantities::default(),
+            duration: None,
+        }
+    }
+
+    /// Returns true if several tasks must start together.
+    pub fn is_gang(&self) -> bool {
+        self.tasks > 1 && !self.kind.is_owed()
     }
 
     /// The size of all tasks together.
@@ -55,67 +84,90 @@ impl Demand {
 }
 
 /// The kind of waiting work. The most urgent kind sorts first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 #[cbor(index_only)]
 pub enum DemandKind {
-    /// The replacement of a service's lost instance.
+    /// The next instance of an owed slot that is empty.
     #[n(0)]
     Replacement,
-    /// Any other instance of a service.
+    /// The next instance of an owed slot whose present one must leave its agent.
+    #[n(3)]
+    Move,
+    /// Any other instance of a service, or a task of a job that a deploy awaits.
     #[n(1)]
     Service,
-    /// A task of a job, or of a framework that is no stack.
+    /// A task of any other job, or of a framework that is no stack.
+    #[default]
     #[n(2)]
     Job,
 }
 
-/// The wait of a framework for an offer in one role. Times are cluster time.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize)]
-pub struct Wait {
-    /// The size of one task.
-    #[n(0)]
-    pub size: Quantities,
-    /// The start of the demand, or the end of the last offer that was large enough.
-    #[n(1)]
-    pub since: Millis,
-    /// The present hold.
-    #[n(2)]
-    pub hold: Option<Hold>,
-    /// Number of holds that have expired during this wait.
-    #[n(3)]
-    pub expired_holds: u32,
-    /// The end of the pause after an expired hold.
-    #[n(4)]
-    pub no_hold_before: Millis,
+impl DemandKind {
+    /// Returns true for the slots of services that own their quota, and false for new work.
+    pub fn is_owed(self) -> bool {
+        match self {
+            Self::Replacement | Self::Move => true,
+            Self::Service | Self::Job => false,
+        }
+    }
 }
 
-/// Room that is booked for a waiting framework. For all other frameworks, it counts as used.
+/// Identifies a demand among those of one framework in one role. A framework that is no stack has only the
+/// default.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
+pub struct ClaimId {
+    /// The kind of the demand.
+    #[n(0)]
+    pub kind: DemandKind,
+    /// Name of the service or job.
+    #[n(1)]
+    pub service: String,
+    /// The position among the service's demands of this kind, from 0.
+    #[n(2)]
+    pub position: u32,
+}
+
+/// The wait of one demand for an offer. Times are cluster time.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct Wait {
+    /// The role in which the framework waits.
+    #[n(0)]
+    pub role: Role,
+    /// The demand.
+    #[n(1)]
+    pub claim: ClaimId,
+    /// The size of one task.
+    #[n(2)]
+    pub size: Quantities,
+    /// The start of the demand, or the end of the last offer that was large enough for new work.
+    #[n(3)]
+    pub since: Millis,
+    /// The present hold.
+    #[n(4)]
+    pub hold: Option<Hold>,
+}
+
+/// Room that is booked for a waiting demand. For other work, it counts as used.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
 pub struct Hold {
     /// The rank among other holds.
     #[n(0)]
     pub precedence: HoldPrecedence,
-    /// The agent of each task. An agent can occur several times.
+    /// The agent of each task. An agent can occur several times. Some owed slots may have none.
     #[n(1)]
     pub places: Vec<AgentId>,
     /// The start of the hold.
     #[n(2)]
     pub since: Millis,
-    /// The least that the hold has lacked so far: the sum of the missing room and the missing quota.
-    #[n(3)]
-    pub missing: Quantities,
-    /// The time at which `missing` last shrank, or else the start of the hold.
-    #[n(4)]
-    pub gained_at: Millis,
 }
 
 /// The rank of a hold. The hold that is served first sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, Serialize)]
 #[cbor(index_only)]
 pub enum HoldPrecedence {
-    /// The hold is for the replacement of a service's lost instance.
+    /// The hold is for owed slots.
     #[n(0)]
-    Replacement,
+    Owed,
     /// The unused guarantee of the role covered the demand when the hold began.
     #[n(1)]
     Guarantee,

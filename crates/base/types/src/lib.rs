@@ -54,7 +54,7 @@ pub use condition::{AgentCondition, AgentConditions, ConditionsByAgent};
 pub use constraint::{
     BoundedRegex, Constraint, Constraints, ConstraintsError, PatternCache, PatternError, Predicate, Selector,
 };
-pub use demand::{Demand, DemandKind, Hold, HoldPrecedence, Wait};
+pub use demand::{ClaimId, Demand, DemandKind, Hold, HoldPrecedence, Wait};
 pub use domain::{FaultDomain, FaultDomainTextError};
 pub use error::with_causes;
 pub use filter::{FILTERS_MAX, REFUSE_DEFAULT, REFUSE_MAX, RefuseFilter, refuse_duration};

@@ -28,8 +28,6 @@ pub struct AgentView {
     pub attributes: Arc<[Attribute]>,
     /// Total resources, including revocable ones, without an allocated role.
     pub total: Resources,
-    /// The amounts that replaced instances hold on the agent, each with its role. They use no quota.
-    pub replaced: Vec<(Role, Quantities)>,
     /// Capabilities of the agent.
     pub capabilities: AgentCapabilities,
     /// True if the agent's resources may be offered: it is attached or expected, and neither draining nor

@@ -1,8 +1,8 @@
 //! Agents: their resources, the frameworks that hold them, and the frameworks that an agent has nothing for.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
-use mesarch_types::{AgentCapability, AgentId, AgentView, Quantities, Resource, Resources};
+use mesarch_types::{AgentCapability, AgentId, AgentView, Millis, Quantities, Resource, Resources};
 use smallvec::SmallVec;
 
 use crate::{
@@ -107,6 +107,10 @@ pub(crate) struct Agents {
     pub(crate) withheld_for_quota: BitSet,
     /// Agents on which preemptible work runs.
     pub(crate) with_borrowers: BitSet,
+    /// Agents that have become offerable, and of which the leader has not been told.
+    pub(crate) arrived: BitSet,
+    /// Agents that only owed slots are offered, with the end of that time.
+    pub(crate) delayed: BTreeMap<AgentIx, Millis>,
     /// Number of allocation intervals that have ended, including those that ended before their tick.
     pub(crate) interval: u64,
 }
@@ -287,6 +291,8 @@ impl Agents {
         let agent = self.slots.remove(agent_ix)?;
         self.by_id.remove(&agent.id);
         self.with_borrowers.clear(agent_ix.0);
+        self.arrived.clear(agent_ix.0);
+        self.delayed.remove(&agent_ix);
         for set in [&mut self.dirty, &mut self.waiting, &mut self.may_have_free, &mut self.withheld_for_quota]
         {
             set.clear(agent_ix.0);
@@ -317,17 +323,20 @@ impl Allocator {
         }
 
         // The new data may change the agent's free resources, and whether they count for quota.
+        let was_offerable = self.is_offerable(agent_ix);
         self.count_free(agent_ix, -1);
         self.replace_view(agent_ix, view);
         self.count_free(agent_ix, 1);
+
+        if !was_offerable && self.is_offerable(agent_ix) {
+            self.agents.arrived.set(agent_ix.0);
+        }
     }
 
     fn replace_view(&mut self, agent_ix: AgentIx, view: AgentView) {
         let agent = &mut self.agents.slots[agent_ix];
         agent.hot = hot_fields_of(&view, &self.config);
-        self.quotas.exempt_replaced(&mut self.kinds, agent, -1);
         let old = agent.view.replace(Box::new(view));
-        self.quotas.exempt_replaced(&mut self.kinds, agent, 1);
         let Some(new) = &agent.view else { return };
 
         let old = old.as_deref();
@@ -380,7 +389,6 @@ impl Allocator {
         if let Some(agent) = self.agents.forget(agent_ix) {
             self.kinds.subtract_total(&agent.cold.total_amounts);
             self.quotas.book_reservations(&mut self.kinds, &agent.total.resources, -1);
-            self.quotas.exempt_replaced(&mut self.kinds, &agent, -1);
             self.inverse.forget(agent_ix);
             self.tree.mark_all_stale();
         }

@@ -103,7 +103,7 @@ impl Allocator {
     /// Makes a plan; see [`Allocator::plan`].
     pub(crate) fn run(&mut self, now: Millis, offers_max: usize) -> Vec<PlannedOffer> {
         self.advance_interval(now);
-        self.expire_lost_quota(now);
+        self.end_delays(now);
         self.revisit_for_renewed();
 
         let offers_max = offers_max.min(self.rate_limit.available(now));
@@ -116,9 +116,7 @@ impl Allocator {
 
         if offers_max > 0 && (self.gangs.is_due || !self.agents.dirty.is_empty()) {
             self.sequence += 1;
-            let holds = self.serve_holds(&mut cycle);
-            self.refresh_order();
-            self.serve_gangs(&mut cycle);
+            let holds = self.serve_claims(&mut cycle);
             self.update_exhausted(&mut cycle);
             if self.quotas.has_unmet_guarantee() || self.may_defer() {
                 self.run_all_stages(&mut cycle);
@@ -127,7 +125,7 @@ impl Allocator {
             }
             // An offer only counts once the state has confirmed it.
             self.undo_bookings(&cycle);
-            self.unbook_holds(&holds);
+            self.unbook_holds(holds);
         }
 
         self.rate_limit.spend(cycle.plans.len());

@@ -159,10 +159,17 @@ impl Allocator {
         self.replace_framework(view);
     }
 
+    /// Names the user of a job. Within a role, a user's jobs compete as one. Call it before
+    /// [`Allocator::set_framework`]; it has no effect on a framework that is known already.
+    pub fn set_user(&mut self, framework: &FrameworkId, user: &str) {
+        self.clients.set_user(framework, user);
+    }
+
     /// Removes a framework, which then gets no more offers. Its held resources still count until they are
     /// given back.
     pub fn remove_framework(&mut self, id: &FrameworkId) {
         self.drop_framework(id);
+        self.holds.forget_framework(id);
     }
 
     /// Records that resources of an agent are offered to or used by a framework in a role. Do not call this
@@ -206,6 +213,7 @@ impl Allocator {
         match why {
             RecoveryCause::Freed => {
                 self.agents.dirty.set(agent_ix.0);
+                self.holds.note_release(agent_ix);
                 if self.clients.hoarding.has(client.0) {
                     // If other agents waited for the next tick, the client would take the released quota
                     // again.
@@ -348,14 +356,18 @@ impl Allocator {
             return Some(self.rate_limit.ready_at(now));
         }
 
+        let end_of_delay = self.agents.delayed.values().min().copied();
+        self.next_tick_with_work().into_iter().chain(end_of_delay).min().map(|wake| wake.max(now))
+    }
+
+    fn next_tick_with_work(&self) -> Option<Millis> {
         let next_tick = self.config.tick(self.round.saturating_add(1));
         let loosened = self.quotas.loosened && !self.agents.withheld_for_quota.is_empty();
         if !self.agents.waiting.is_empty() || loosened || !self.gangs.clients.is_empty() {
-            return Some(next_tick.max(now));
+            return Some(next_tick);
         }
 
-        let first_end = self.filters.first_end().into_iter().chain(self.next_lost_quota_expiry()).min()?;
-        Some(self.config.tick_from(first_end).max(next_tick).max(now))
+        Some(self.config.tick_from(self.filters.first_end()?).max(next_tick))
     }
 
     /// Returns the offers to propose, at most `offers_max` and as many as the rate limit allows. `now` is

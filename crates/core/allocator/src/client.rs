@@ -20,6 +20,8 @@ pub(crate) struct Framework {
     pub(crate) last_call: u64,
     /// Sequence number of the last expiry of an offer; `None` if none has expired since the last answer.
     pub(crate) last_expiry: Option<u64>,
+    /// The user with whose other jobs a job competes as one.
+    user: Option<String>,
     clients: BTreeMap<Role, ClientIx>,
 }
 
@@ -158,6 +160,11 @@ impl Clients {
         self.sequence
     }
 
+    pub(crate) fn set_user(&mut self, id: &FrameworkId, user: &str) {
+        let framework_ix = self.framework_or_new(id);
+        self.frameworks[framework_ix].user.get_or_insert_with(|| user.to_owned());
+    }
+
     fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
         if let Some(framework_ix) = self.by_id.get(id) {
             return framework_ix;
@@ -168,6 +175,7 @@ impl Clients {
             view: None,
             last_call: self.next_sequence(),
             last_expiry: None,
+            user: None,
             clients: BTreeMap::new(),
         };
         let framework_ix = self.frameworks.insert(framework);
@@ -211,7 +219,9 @@ impl Allocator {
         let preferences = &self.preferences;
         let default = WeightAndPriority::default();
         let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
-        self.clients.slots[client].leaf = self.tree.add_client(role, framework, client, own, preference_of);
+        let user = self.clients.frameworks[framework_ix].user.as_deref();
+        let parent = self.tree.add_parents(role, user, preference_of);
+        self.clients.slots[client].leaf = self.tree.add_client(parent, framework, client, own);
 
         self.clients.frameworks[framework_ix].clients.insert(role.clone(), client);
         self.clients.renewed.set(client.0);
@@ -297,7 +307,7 @@ impl Allocator {
         if wanting {
             self.clients.renewed.set(client.0);
         } else {
-            self.end_waiting(client);
+            self.end_claims(client);
             self.gangs.remove(client);
         }
     }

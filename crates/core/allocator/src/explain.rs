@@ -56,6 +56,8 @@ pub enum Reason {
     AgentInactive,
     /// The agent's host is not on the whitelist.
     NotWhitelisted,
+    /// The agent has joined or returned less than 2 s ago, and a service may need it.
+    JustArrived,
     /// The framework already has an offer or tasks on the agent.
     Holds { resources: String },
     /// Everything on the agent is offered or in use.
@@ -130,6 +132,7 @@ impl fmt::Display for Reason {
             ),
             Self::AgentInactive => f.write_str("the agent is not active; `mesarch get agents` shows its state"),
             Self::NotWhitelisted => f.write_str("the agent's host is not on the whitelist"),
+            Self::JustArrived => f.write_str("the agent has just arrived, and is kept for waiting services for 2 s"),
             Self::Holds { resources } => write!(f, "the framework already holds {resources}"),
             Self::NothingFree => f.write_str("all resources of the agent are offered or in use"),
             Self::OfferedToOther { framework } => write!(
@@ -248,9 +251,8 @@ impl Allocator {
         }
         if !view.roles.is_empty() {
             let holds = self.book_holds(framework);
-            self.refresh_order();
             reasons.extend(self.explain_agents(&view, agent_ixs, now));
-            self.unbook_holds(&holds);
+            self.unbook_holds(holds);
         }
 
         if self.clients.framework(framework).is_some_and(|framework_ix| self.clients.hoards(framework_ix)) {
@@ -334,6 +336,8 @@ impl Allocator {
             reasons.push((None, Reason::AgentInactive));
         } else if !agent.is_whitelisted(self.whitelist.as_ref()) {
             reasons.push((None, Reason::NotWhitelisted));
+        } else if self.agents.delayed.contains_key(&agent_ix) {
+            reasons.push((None, Reason::JustArrived));
         } else if free_resources.resources.is_empty() {
             reasons.push((None, Reason::NothingFree));
         } else {
@@ -357,10 +361,9 @@ impl Allocator {
             {
                 reasons.push((Some(role.clone()), Reason::Holds { resources: holder.held.to_string() }));
             }
-            if let Some((owner, hold)) = self.hold_of_team(role)
-                && self.clients.by_names(&view.id, role) == Some(owner)
-                && hold.places.contains(&self.agents.slots[agent_ix].id)
-            {
+            let client = self.clients.by_names(&view.id, role);
+            let mut own = self.holds.all().filter(|(key, _)| Some(key.client) == client);
+            if own.any(|(_, hold)| hold.places.contains(&self.agents.slots[agent_ix].id)) {
                 reasons.push((Some(role.clone()), Reason::Gathering));
             }
         }
@@ -424,15 +427,15 @@ impl Allocator {
     /// Returns the other framework whose hold contributes to a refusal.
     fn hold_in_the_way(&self, client: ClientIx, agent_ix: AgentIx, refusal: Refusal) -> Option<FrameworkId> {
         let agent = &self.agents.slots[agent_ix].id;
-        let (owner, _) = match refusal {
-            Refusal::OverLimit => self.hold_of_team(&self.clients.get(client).role)?,
+        let mut others = self.holds.all().filter(|(key, _)| key.client != client);
+        let (key, _) = match refusal {
+            Refusal::OverLimit => others.find(|(key, _)| self.team_of(key.client) == self.team_of(client))?,
             Refusal::NothingForRole | Refusal::TooSmall => {
-                self.holds.all().find(|(owner, hold)| *owner != client && hold.places.contains(agent))?
+                others.find(|(_, hold)| hold.places.contains(agent))?
             }
             _ => return None,
         };
-        let (framework, _) = self.names_of(owner);
-        if owner == client { None } else { Some(framework) }
+        Some(self.names_of(key.client).0)
     }
 
     fn explain_constraint(&self, view: &FrameworkView, role: &Role) -> Reason {

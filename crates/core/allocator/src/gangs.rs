@@ -16,10 +16,9 @@ use crate::{
     allocation_cycle::AllocationCycle,
     allocator::Allocator,
     bit_set::BitSet,
-    eligibility::sum_of,
     hash::mix,
     holds::{excess, take_up_to, usable},
-    index::{AgentIx, ClientIx},
+    index::{AgentIx, ClientIx, QuotaIx},
     offer_expiry::OutstandingOffer,
     quota::counts,
 };
@@ -102,7 +101,7 @@ impl Allocator {
     /// Records whether a client waits with a gang.
     pub(crate) fn set_gang(&mut self, client: ClientIx, declared: Option<&Demand>, now: Millis) {
         let is_wanting = self.clients.get(client).wanting;
-        let Some(demand) = declared.filter(|demand| is_wanting && demand.tasks > 1) else {
+        let Some(demand) = declared.filter(|demand| is_wanting && demand.is_gang()) else {
             self.gangs.remove(client);
             return;
         };
@@ -123,7 +122,11 @@ impl Allocator {
     pub(crate) fn serve_gangs(&mut self, cycle: &mut AllocationCycle) {
         self.gangs.is_due = false;
         let mut open = self.gangs.clients.clone();
-        open.subtract(&self.holds.owners);
+        for client in
+            self.gangs.clients.ones().filter(|client| self.holds.has_hold_for_new_work(ClientIx(*client)))
+        {
+            open.clear(client);
+        }
 
         let mut failures = 0;
         while failures < FAILURES_MAX && cycle.plans.len() < cycle.offers_max {
@@ -136,15 +139,22 @@ impl Allocator {
             let Some(client) = next else { return };
 
             open.clear(client.0);
-            if self.gangs.needs_offers(client, self.round) && !self.offer_gang(client, cycle) {
+            if self.gangs.needs_offers(client, self.round) && !self.offer_gang(client, None, cycle) {
                 failures += 1;
             }
         }
     }
 
     /// Plans the offers for all tasks of a gang. Returns false, and plans none, if a task has no room.
-    pub(crate) fn offer_gang(&mut self, client: ClientIx, cycle: &mut AllocationCycle) -> bool {
-        let offers = self.find_room(client, &[]);
+    ///
+    /// If the caller has `chosen` the agents, the gang gets no others, and the order is not checked again.
+    pub(crate) fn offer_gang(
+        &mut self,
+        client: ClientIx,
+        chosen: Option<&[AgentIx]>,
+        cycle: &mut AllocationCycle,
+    ) -> bool {
+        let offers = self.find_room(client, chosen, &[]);
         let Some(gang) = self.gangs.waiting.get_mut(&client) else { return false };
         gang.searched_in = self.sequence;
         let Some(offers) = offers else { return false };
@@ -152,12 +162,7 @@ impl Allocator {
         gang.offers_checked_at = self.now;
 
         for (agent_ix, resources) in offers {
-            // `remainder` resets the agent's marks, so the later stages must visit the agent too.
-            self.agents.dirty.set(agent_ix.0);
-            if let Some(mut remainder) = self.remainder(agent_ix) {
-                *self.holds.gathered.entry(agent_ix).or_default() += &resources;
-                self.give(&mut remainder, client, resources, cycle);
-            }
+            self.offer_exactly(client, agent_ix, resources, cycle);
         }
         true
     }
@@ -183,9 +188,8 @@ impl Allocator {
 
             let (framework, _) = self.names_of(client);
             let holds = self.book_holds(&framework);
-            self.refresh_order();
             let in_the_way = self.offers_in_the_way(client, expired);
-            self.unbook_holds(&holds);
+            self.unbook_holds(holds);
 
             if let Some(offers) = in_the_way {
                 for offer in &offers {
@@ -205,12 +209,12 @@ impl Allocator {
     ) -> Option<Vec<OutstandingOffer>> {
         let agents = self.agents_of_gang(client);
         let all: Vec<_> = agents.into_iter().flat_map(|agent_ix| self.offers.of_agent(agent_ix)).collect();
-        let places = self.find_room(client, &[all.as_slice(), expired].concat())?;
+        let places = self.find_room(client, None, &[all.as_slice(), expired].concat())?;
 
         // The offers of other agents matter only if they use the quota.
         let in_places: Vec<_> =
             all.iter().filter(|offer| places.contains_key(&offer.agent_ix)).cloned().collect();
-        let is_enough = self.find_room(client, &[in_places.as_slice(), expired].concat()).is_some();
+        let is_enough = self.find_room(client, None, &[in_places.as_slice(), expired].concat()).is_some();
         Some(if is_enough { in_places } else { all })
     }
 
@@ -218,20 +222,23 @@ impl Allocator {
     fn find_room(
         &mut self,
         client: ClientIx,
+        chosen: Option<&[AgentIx]>,
         ended: &[OutstandingOffer],
     ) -> Option<BTreeMap<AgentIx, Resources>> {
         if !self.gangs.needs_offers(client, self.round) {
             return None;
         }
 
-        let candidates = self.candidates_of_gang(client, ended);
+        let mut candidates = self.candidates_of_gang(client, ended);
+        candidates.retain(|candidate| chosen.is_none_or(|chosen| chosen.contains(&candidate.agent_ix)));
         let capacity: u32 = candidates.iter().map(|candidate| candidate.tasks_max).sum();
         if capacity < self.gangs.waiting[&client].demand.tasks {
             return None;
         }
 
         self.book_in_quota(ended, -1);
-        let offers = self.distribute(client, candidates);
+        let follows_order = chosen.is_none() && !self.holds.has_hold_for_new_work(client);
+        let offers = self.distribute(client, candidates, follows_order);
         self.book_in_quota(ended, 1);
         offers
     }
@@ -268,10 +275,16 @@ impl Allocator {
         &mut self,
         client: ClientIx,
         mut candidates: Vec<Candidate>,
+        follows_order: bool,
     ) -> Option<BTreeMap<AgentIx, Resources>> {
         let size = self.gangs.waiting[&client].demand.size.clone();
         let mut unplaced = self.gangs.waiting[&client].demand.tasks;
-        let bounds = self.quota_of_gang(client);
+        let own_quota = self.clients.get(client).quota;
+        let bounds =
+            self.quotas.room_with_guarantee(own_quota, |_| 0).target(&self.kinds).unwrap_or_default();
+        // A guarantee precedes all other roles.
+        let guarantee =
+            own_quota.filter(|_| self.guarantee_covers(client, &self.gangs.waiting[&client].demand));
 
         let mut quota = Quantities::default();
         let mut offers = BTreeMap::new();
@@ -285,7 +298,10 @@ impl Allocator {
             let task = take_up_to(&size, &best.room);
             let with_task = quota.saturating_add(&task.filter(counts).quantities());
             let exceeds_quota = !excess(&with_task, &bounds).is_empty();
-            if exceeds_quota || (best.tasks == 0 && self.is_wanted_earlier(client, best)) {
+            let must_yield = follows_order
+                && best.tasks == 0
+                && self.is_wanted_earlier(client, best.agent_ix, best.room.clone(), guarantee);
+            if exceeds_quota || must_yield {
                 best.tasks_max = best.tasks;
                 continue;
             }
@@ -302,44 +318,32 @@ impl Allocator {
         Some(offers)
     }
 
-    /// The most that a client may get under its limit and the guarantees of other roles.
-    fn quota_of_gang(&self, client: ClientIx) -> Quantities {
-        let quota = self.clients.get(client).quota;
-        let guaranteed = quota.map(|quota| self.quotas.lacking(quota)).unwrap_or_default();
-        let mut room = self.quotas.room(quota);
-        for (kind, spare) in &mut room.headroom {
-            *spare = spare.saturating_add(sum_of(&guaranteed, *kind));
-        }
-        room.target(&self.kinds).unwrap_or_default()
-    }
-
-    /// Returns true if a client that precedes the gang could get the candidate's room. Clients that only
-    /// decline or keep their offers do not count, because the gang may never find all its agents past them.
-    fn is_wanted_earlier(&mut self, gang: ClientIx, candidate: &Candidate) -> bool {
-        if self.holds.owners.has(gang.0) {
-            return false;
-        }
-
-        let agent_ix = candidate.agent_ix;
+    /// Returns true if a client that precedes `own` could get this room. With a `guarantee`, only the clients
+    /// of its role count. Clients that only decline or keep their offers do not count, because a gang may never
+    /// find all its agents past them.
+    pub(crate) fn is_wanted_earlier(
+        &mut self,
+        own: ClientIx,
+        agent_ix: AgentIx,
+        room: Resources,
+        guarantee: Option<QuotaIx>,
+    ) -> bool {
         let mut rivals = self.preferred(agent_ix).unwrap_or_else(|| self.clients.wanting.clone());
         rivals.subtract(&self.clients.idle);
         rivals.subtract(&self.gangs.clients);
-        // A guarantee precedes all other roles.
-        if let Some(quota) = self.clients.get(gang).quota
-            && self.guarantee_covers(gang, &self.gangs.waiting[&gang].demand)
-        {
+        if let Some(quota) = guarantee {
             rivals.intersect(self.quotas.clients(quota));
         }
 
         let interval = self.agents.interval;
         self.agents.slots[agent_ix].begin_interval(interval);
-        let room = self.kinds.free_resources(candidate.room.clone(), &self.config.min_allocatable);
+        let room = self.kinds.free_resources(room, &self.config.min_allocatable);
         let eligibility = self.eligibility(agent_ix, self.now);
         let ranking = self.ranking_of(agent_ix, mix(self.config.seed ^ mix(self.sequence)));
         let first = self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
             let is_rival = rivals.has(client.0) && eligibility.in_any_stage(client, &room).is_ok();
-            if is_rival || client == gang { Some(client) } else { None }
+            if is_rival || client == own { Some(client) } else { None }
         });
-        first.is_some_and(|first| first != gang)
+        first.is_some_and(|first| first != own)
     }
 }

@@ -1,252 +1,379 @@
-//! Keeps small tasks from starving large ones.
+//! Serves owed slots first, and keeps small tasks from starving large ones.
 //!
-//! Freed resources are offered at once, so a busy cluster never has much room on one agent. A *hold* books
-//! the demand of a waiting client on a suitable agent, where the resources of ending tasks then gather. The
-//! hold also counts in shares and quota. Barring only the clients that are later in the order would not be
-//! enough, because the order keeps changing.
+//! Freed resources are offered at once, so a busy cluster never has much room on one agent. A *claim* is a
+//! demand that waits. A *hold* books a claim on suitable agents, where the resources of ending tasks then
+//! gather. The hold also counts in shares and quota. Barring only the clients that are later in the order
+//! would not be enough, because the order keeps changing.
 //!
-//! | stage | file | runs |
+//! | stage | file | result |
 //! |---|---|---|
-//! | track who waits, and for what | this one | when a demand changes, or an offer begins or ends |
-//! | end holds, and decide who gets one | `review.rs` | once per second while a client waits |
-//! | choose the agents of a new hold | `placement.rs` | in a review |
-//! | offer the holds that fit, and book the others | `booking.rs` | at the start of each plan |
-//! | keep quota for replacements that are not declared yet | `lost_quota.rs` | when slots lose their places |
+//! | track who waits, and for what | this one | a [`Claim`] for each demand |
+//! | estimate when agents have room | `forecast.rs` | the possible starts on each agent |
+//! | choose among them | `choice.rs` | the places of a hold |
+//! | end and grant holds, once per second | `review.rs` | the hold of each claim, and its expected start |
+//! | offer room to owed slots | `owed.rs` | offers |
+//! | offer the holds that fit, and book the others | `booking.rs` | offers and bookings |
+//! | let services and short tasks pass holds | `backfill.rs` | offers |
 //!
-//! A hold is booked only for the duration of a plan, so the permanent accounting always equals that of the
-//! state. The leader copies waits to the state, from which its successor restores them. An outdated copy
-//! is safe: its hold ends like any other.
+//! The last three begin each plan. A hold is booked only for the duration of a plan, so the permanent
+//! accounting always equals that of the state. The leader copies waits to the state, from which its successor
+//! restores them. An outdated copy is safe: its hold ends like any other.
 
+mod backfill;
 mod booking;
-mod lost_quota;
-mod placement;
+mod choice;
+mod forecast;
+mod owed;
 mod queue;
 mod review;
+mod room;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_types::{
-    AgentId, Demand, DemandKind, FrameworkId, Hold, Millis, Quantities, Resources, Role, Wait, is_allocatable,
+    AgentId, ClaimId, Demand, DemandKind, FrameworkId, Hold, Millis, Quantities, Resources, Role, Wait,
 };
 
-pub use placement::Workload;
+pub use forecast::{Occupant, Workload};
 pub use queue::{QueuedClient, smallest_offer};
+pub(crate) use room::{excess, fits_on, take_up_to, usable};
 
-use self::lost_quota::LostQuota;
 use crate::{
     allocator::Allocator,
     bit_set::BitSet,
-    eligibility::sum_of,
     index::{AgentIx, ClientIx},
-    quota::counts,
-    resource_kinds::Amount,
 };
 
-/// A framework that has declared a size, and waits for an offer of it.
+/// A demand with its wait.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Waiter {
     /// Id of the framework.
     pub framework: FrameworkId,
-    /// The role in which it waits.
-    pub role: Role,
     /// The tasks that it wants to launch.
     pub demand: Demand,
     /// The start of the wait, and the hold.
     pub wait: Wait,
 }
 
-/// The clients with a demand, and their holds.
+/// Identifies a claim in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ClaimKey {
+    pub(crate) client: ClientIx,
+    id: ClaimId,
+}
+
+/// The claims and their holds.
 #[derive(Debug, Default)]
 pub(crate) struct Holds {
-    waiting: BTreeMap<ClientIx, WaitingClient>,
-    /// The clients that have a hold.
-    pub(crate) owners: BitSet,
+    claims: BTreeMap<ClaimKey, Claim>,
+    /// The claims that have a hold.
+    held: BTreeSet<ClaimKey>,
+    /// The claims of owed slots.
+    owed: BTreeSet<ClaimKey>,
+    /// The claims of new work that may pass holds.
+    passing: BTreeSet<ClaimKey>,
     /// The least amounts with which each client has launched a task since the last review.
     launches: BTreeMap<ClientIx, Quantities>,
-    /// The waits that the state does not know yet; `None` for those that have ended.
-    changed: BTreeMap<(FrameworkId, Role), Option<Wait>>,
+    /// The time at which the hold of a job was last served, by top-level role.
+    served_at: BTreeMap<Role, Millis>,
+    /// The frameworks whose waits the state does not know yet.
+    changed: BTreeSet<FrameworkId>,
     next_review: Millis,
-    lost_quota: Option<LostQuota>,
-    /// The free resources that belong to holds. Empty unless the holds are booked.
+    /// True if the next plan must wait for a review of the holds whose agents have changed.
+    needs_update: bool,
+    /// The agents on which holds have been booked since the last change of a hold.
+    booked_agents: BitSet,
+    /// The free resources that holds and their planned offers have taken. Empty between two plans.
     pub(crate) gathered: BTreeMap<AgentIx, Resources>,
 }
 
+/// A demand that waits.
 #[derive(Debug)]
-struct WaitingClient {
+struct Claim {
     demand: Demand,
-    wait: Wait,
-    /// The agent of a planned or outstanding offer that meets the demand. The offer stands in for the hold.
-    offered: Option<AgentIx>,
+    since: Millis,
+    hold: Option<Hold>,
+    /// The time at which the agents of the hold are expected to have room.
+    expected_start: Millis,
+    /// The agents of the planned and outstanding offers that meet the demand. They stand in for the hold.
+    offered: Vec<AgentIx>,
+    offered_at: Millis,
     /// True if a client that is later in the order has launched a smaller task during the wait.
     is_overtaken: bool,
-    /// True if the wait was passed on to the state.
+    /// True if the wait is long or has had a hold. Others are not worth a log entry.
     is_recorded: bool,
-    /// The earliest time of the next search for suitable agents. It also orders the checks of holds.
+    /// The earliest time of the next search for suitable agents.
     next_search: Millis,
+    /// The time at which the agents of the hold were last found suitable.
+    checked_at: Millis,
 }
 
-impl WaitingClient {
-    /// Returns true while the client gets no hold, because one has expired or a search has failed.
-    fn is_paused(&self, now: Millis) -> bool {
-        now < self.wait.no_hold_before.max(self.next_search)
+impl Claim {
+    fn new(demand: Demand, now: Millis) -> Self {
+        Self {
+            demand,
+            since: now,
+            hold: None,
+            expected_start: Millis::ZERO,
+            offered: Vec::new(),
+            offered_at: Millis::ZERO,
+            is_overtaken: false,
+            is_recorded: false,
+            next_search: Millis::ZERO,
+            checked_at: Millis::ZERO,
+        }
+    }
+
+    fn places(&self) -> &[AgentId] {
+        self.hold.as_ref().map_or(&[], |hold| &hold.places)
+    }
+
+    /// Number of tasks that have no offer.
+    fn open_tasks(&self) -> usize {
+        let tasks = self.demand.tasks as usize;
+        if self.demand.kind.is_owed() {
+            tasks.saturating_sub(self.offered.len())
+        } else if self.offered.is_empty() {
+            tasks
+        } else {
+            0
+        }
+    }
+
+    /// Returns true if the wait goes on with another demand.
+    fn continues_with(&self, demand: &Demand) -> bool {
+        self.demand.size == demand.size && (demand.kind.is_owed() || self.demand.tasks == demand.tasks)
     }
 }
 
 impl Allocator {
     /// Updates what a framework waits for. Call it after [`Allocator::set_framework`].
     ///
-    /// A stack has a `declared` demand, which also orders it within its role. The demand of any other
+    /// A stack has `declared` demands, which also order it within its role. The demand of any other
     /// framework is its smallest minimum offer.
-    pub fn set_demand(&mut self, framework: &FrameworkId, declared: Option<&Demand>, now: Millis) {
+    pub fn set_demands(
+        &mut self,
+        framework: &FrameworkId,
+        declared: &BTreeMap<ClaimId, Demand>,
+        now: Millis,
+    ) {
         let Some(framework_ix) = self.clients.framework(framework) else { return };
         for client in self.clients.of(framework_ix) {
-            self.tree.set_demand(self.clients.get(client).leaf, declared);
-            self.set_gang(client, declared, now);
-            let Some(demand) = self.demand_of(client, declared) else {
-                self.end_waiting(client);
-                continue;
-            };
+            self.tree.set_demand(self.clients.get(client).leaf, declared.values().next());
+            self.set_gang(client, declared.values().find(|demand| demand.is_gang()), now);
 
-            if let Some(waiting) = self.holds.waiting.get_mut(&client)
-                && waiting.demand.kind == demand.kind
-                && waiting.demand.size == demand.size
-                && waiting.demand.tasks == demand.tasks
-            {
-                waiting.demand = demand;
-                continue;
+            let demands = self.demands_of(client, declared);
+            for key in self.holds.keys_of(client).into_iter().filter(|key| !demands.contains_key(&key.id)) {
+                self.end_claim(&key);
             }
-
-            self.begin_waiting(client, demand, now);
+            for (id, demand) in demands {
+                self.update_claim(ClaimKey { client, id }, demand, now);
+            }
         }
     }
 
-    fn demand_of(&self, client: ClientIx, declared: Option<&Demand>) -> Option<Demand> {
+    fn demands_of(
+        &self,
+        client: ClientIx,
+        declared: &BTreeMap<ClaimId, Demand>,
+    ) -> BTreeMap<ClaimId, Demand> {
         let entry = self.clients.get(client);
+        let mut demands = BTreeMap::new();
+        let Some(view) = self.clients.view_of(client) else { return demands };
         if !entry.wanting || entry.role.is_preemptible() {
-            return None;
+            return demands;
         }
 
-        let demand = match declared {
-            Some(demand) => demand.clone(),
-            None => {
-                let sizes = self.clients.view_of(client)?.min_allocatable.get(&entry.role)?;
-                Demand::one_task(smallest_offer(sizes)?.clone())
-            }
+        if !declared.is_empty() {
+            demands.clone_from(declared);
+        } else if let Some(size) =
+            view.min_allocatable.get(&entry.role).and_then(|sizes| smallest_offer(sizes))
+        {
+            demands.insert(ClaimId::default(), Demand::one_task(size.clone()));
+        }
+        demands.retain(|_, demand| !demand.size.is_empty() || !demand.ports.is_empty());
+        demands
+    }
+
+    fn update_claim(&mut self, key: ClaimKey, demand: Demand, now: Millis) {
+        let Some(claim) = self.holds.claims.get_mut(&key).filter(|claim| claim.continues_with(&demand))
+        else {
+            return self.begin_claim(key, demand, now);
         };
-        if demand.size.is_empty() { None } else { Some(demand) }
-    }
-
-    fn begin_waiting(&mut self, client: ClientIx, demand: Demand, now: Millis) {
-        self.end_waiting(client);
-
-        // The hold must precede the next plan, also after the stack has declined an offer for a better agent.
-        if demand.kind == DemandKind::Replacement {
-            self.holds.next_review = now;
+        if claim.demand == demand {
+            return;
         }
 
-        let waiting = WaitingClient {
-            wait: Wait { size: demand.size.clone(), since: now, ..Wait::default() },
-            demand,
-            offered: None,
-            is_overtaken: false,
-            is_recorded: false,
-            next_search: Millis::ZERO,
-        };
-        self.holds.waiting.insert(client, waiting);
-    }
-
-    /// Ends the wait of a client, and with it the hold.
-    pub(crate) fn end_waiting(&mut self, client: ClientIx) {
-        if self.holds.owners.has(client.0) {
-            self.set_hold(client, None);
+        // The hold of an owed slot follows its agents at once.
+        if demand.kind.is_owed() {
+            claim.next_search = Millis::ZERO;
         }
-        if self.holds.waiting.remove(&client).is_some_and(|waiting| waiting.is_recorded) {
-            let names = self.names_of(client);
-            self.holds.changed.insert(names, None);
+        claim.demand = demand;
+        self.holds.index(&key);
+        if self.holds.held.contains(&key) {
+            self.revisit_booked_agents();
         }
     }
 
-    /// Begins or ends the hold of a waiting client.
-    fn set_hold(&mut self, client: ClientIx, hold: Option<Hold>) {
-        let Some(waiting) = self.holds.waiting.get_mut(&client) else { return };
-        self.holds.owners.put(client.0, hold.is_some());
-        let old = std::mem::replace(&mut waiting.wait.hold, hold);
-        self.record_wait(client);
+    fn begin_claim(&mut self, key: ClaimKey, demand: Demand, now: Millis) {
+        self.end_claim(&key);
+        self.holds.claims.insert(key.clone(), Claim::new(demand, now));
+        self.holds.index(&key);
+    }
 
-        // The end of a hold frees room and quota. A new hold may fit into what other holds have gathered,
-        // and frees the headroom of its guarantee.
-        let places = old.iter().chain(self.holds.all().map(|(_, hold)| hold)).flat_map(|hold| &hold.places);
-        for agent in places {
-            if let Some(agent_ix) = self.agents.find(agent) {
+    /// Ends all waits of a client, and with them its holds.
+    pub(crate) fn end_claims(&mut self, client: ClientIx) {
+        for key in self.holds.keys_of(client) {
+            self.end_claim(&key);
+        }
+    }
+
+    fn end_claim(&mut self, key: &ClaimKey) {
+        let Some(claim) = self.holds.claims.remove(key) else { return };
+        self.holds.index(key);
+        if claim.hold.is_some() {
+            self.revisit_booked_agents();
+        }
+        if claim.is_recorded {
+            self.holds.changed.insert(self.names_of(key.client).0);
+        }
+    }
+
+    /// Begins, changes or ends the hold of a claim.
+    fn set_hold(&mut self, key: &ClaimKey, hold: Option<Hold>) {
+        let Some(claim) = self.holds.claims.get_mut(key) else { return };
+        claim.hold = hold;
+        self.holds.index(key);
+        self.record_wait(key);
+
+        for agent_ix in self.places_of(key) {
+            self.holds.booked_agents.set(agent_ix.0);
+        }
+        self.revisit_booked_agents();
+    }
+
+    /// The end of a hold frees room and quota. A new hold may fit into what other holds have gathered, and
+    /// frees the headroom of its guarantee.
+    fn revisit_booked_agents(&mut self) {
+        for agent_ix in std::mem::take(&mut self.holds.booked_agents).ones().map(AgentIx) {
+            if self.agents.slots.get(agent_ix).is_some() {
                 self.agents.dirty.set(agent_ix.0);
             }
         }
         self.agents.dirty.unite(&self.agents.withheld_for_quota);
     }
 
-    fn record_wait(&mut self, client: ClientIx) {
-        let names = self.names_of(client);
-        if let Some(waiting) = self.holds.waiting.get_mut(&client) {
-            waiting.is_recorded = true;
-            self.holds.changed.insert(names, Some(waiting.wait.clone()));
+    fn record_wait(&mut self, key: &ClaimKey) {
+        if let Some(claim) = self.holds.claims.get_mut(key) {
+            claim.is_recorded = true;
+            self.holds.changed.insert(self.names_of(key.client).0);
         }
     }
 
-    /// Returns the waits that the caller must store for the next leader; `None` for those that have ended.
-    pub fn take_changed_waits(&mut self) -> BTreeMap<(FrameworkId, Role), Option<Wait>> {
-        std::mem::take(&mut self.holds.changed)
-    }
-
-    /// Continues a wait that an earlier leader has stored. Call it after [`Allocator::set_demand`].
-    pub fn restore_wait(&mut self, framework: &FrameworkId, role: &Role, wait: &Wait) {
-        let is_second_hold = wait.hold.is_some() && self.hold_of_team(role).is_some();
-        if !is_second_hold
-            && let Some(client) = self.clients.by_names(framework, role)
-            && let Some(waiting) = self.holds.waiting.get_mut(&client)
-            && waiting.demand.size == wait.size
+    /// Returns up to `max` frameworks whose waits the caller must store for the next leader.
+    pub fn take_changed_waits(&mut self, max: usize) -> Vec<(FrameworkId, Vec<Wait>)> {
+        let mut changed = Vec::new();
+        while changed.len() < max
+            && let Some(framework) = self.holds.changed.pop_first()
         {
-            waiting.wait = wait.clone();
-            waiting.is_recorded = true;
-            self.holds.owners.put(client.0, wait.hold.is_some());
-        } else {
-            self.holds.changed.insert((framework.clone(), role.clone()), None);
+            let clients =
+                self.clients.framework(&framework).map(|framework_ix| self.clients.of(framework_ix));
+            let keys = clients.into_iter().flatten().flat_map(|client| self.holds.keys_of(client));
+            let recorded = keys.filter(|key| self.holds.claims[key].is_recorded);
+            changed.push((framework, recorded.map(|key| self.wait_of(&key)).collect()));
+        }
+        changed
+    }
+
+    /// Lets [`Allocator::take_changed_waits`] return a framework again, because its waits were not stored.
+    pub fn mark_waits_changed(&mut self, framework: FrameworkId) {
+        self.holds.changed.insert(framework);
+    }
+
+    fn wait_of(&self, key: &ClaimKey) -> Wait {
+        let claim = &self.holds.claims[key];
+        Wait {
+            role: self.clients.get(key.client).role.clone(),
+            claim: key.id.clone(),
+            size: claim.demand.size.clone(),
+            since: claim.since,
+            hold: claim.hold.clone(),
         }
     }
 
-    /// Records a planned or outstanding offer.
-    pub(crate) fn note_offer(&mut self, client: ClientIx, agent_ix: AgentIx, resources: &Resources) {
-        let Some(waiting) = self.holds.waiting.get_mut(&client) else { return };
+    /// Continues a wait that an earlier leader has stored. Call it after [`Allocator::set_demands`].
+    pub fn restore_wait(&mut self, framework: &FrameworkId, wait: &Wait) {
+        let key = self
+            .clients
+            .by_names(framework, &wait.role)
+            .map(|client| ClaimKey { client, id: wait.claim.clone() });
+        if let Some(key) = key.filter(|key| wait.hold.is_none() || self.team_may_hold(key))
+            && let Some(claim) = self.holds.claims.get_mut(&key)
+            && claim.demand.size == wait.size
+        {
+            claim.since = wait.since;
+            claim.hold = wait.hold.clone();
+            claim.is_recorded = true;
+            self.holds.index(&key);
+        } else {
+            self.holds.changed.insert(framework.clone());
+        }
+    }
 
+    /// Records a planned or outstanding offer for the claims of new work that it meets.
+    pub(crate) fn note_offer(&mut self, client: ClientIx, agent_ix: AgentIx, resources: &Resources) {
         // The minimum offers of a framework are alternatives, but a stack also gets offers for other slots.
         let is_stack = self.clients.view_of(client).is_some_and(|view| view.is_built_in);
-        let demand = &waiting.demand;
-        if !is_stack || (demand.allows(&self.agents.slots[agent_ix].id) && fits(&demand.size, resources)) {
-            waiting.offered = Some(agent_ix);
+        let agent = &self.agents.slots[agent_ix];
+        for (_, claim) in self.holds.claims.range_mut(ClaimKey::range_of(client)) {
+            let demand = &claim.demand;
+            let is_met = !is_stack || (demand.allows(&agent.id) && fits_on(demand, agent.total(), resources));
+            if is_met && !demand.kind.is_owed() {
+                claim.offered = vec![agent_ix];
+                claim.offered_at = self.now;
+            }
         }
     }
 
-    /// Records that a framework's offer of an agent has ended. If the framework was offered its demand there,
-    /// its hold ends, and a new wait begins.
+    /// Records that a framework's offer of an agent has ended. If new work was offered its demand there, its
+    /// hold ends, and a new wait begins.
     pub fn end_served_waits(&mut self, framework: &FrameworkId, agent: &AgentId, now: Millis) {
-        if self.holds.waiting.is_empty() {
+        if self.holds.claims.is_empty() {
             return;
         }
 
         let Some(framework_ix) = self.clients.framework(framework) else { return };
         let Some(agent_ix) = self.agents.find(agent) else { return };
         for client in self.clients.of(framework_ix) {
-            if let Some(waiting) = self.holds.waiting.get(&client)
-                && waiting.offered == Some(agent_ix)
-            {
-                let demand = waiting.demand.clone();
-                self.begin_waiting(client, demand, now);
+            for key in self.holds.keys_of(client) {
+                if self.holds.claims[&key].offered.contains(&agent_ix) {
+                    self.end_offer(key, agent_ix, now);
+                }
             }
         }
     }
 
+    fn end_offer(&mut self, key: ClaimKey, agent_ix: AgentIx, now: Millis) {
+        let Some(claim) = self.holds.claims.get_mut(&key) else { return };
+        if claim.demand.kind.is_owed() {
+            claim.offered.retain(|other| *other != agent_ix);
+            // If the stack has declined the offer, it needs another agent.
+            for agent_ix in self.named_agents(&key) {
+                self.agents.dirty.set(agent_ix.0);
+            }
+            return;
+        }
+
+        let demand = claim.demand.clone();
+        if claim.hold.is_some() && demand.kind == DemandKind::Job {
+            self.holds.served_at.insert(self.team_of(key.client).into(), now);
+        }
+        self.begin_claim(key, demand, now);
+    }
+
     /// Records the size of a launched task, which may have overtaken waiting frameworks.
     pub fn note_task_size(&mut self, framework: &FrameworkId, role: &Role, resources: &Resources) {
-        if self.holds.waiting.is_empty() {
+        if self.holds.claims.is_empty() {
             return;
         }
 
@@ -257,46 +384,45 @@ impl Allocator {
     }
 
     /// Lists the demands with their waits and holds, for tests. Users see [`Allocator::queue`].
-    pub fn waiters(&mut self) -> Vec<Waiter> {
-        self.refresh_order();
-        let mut others: Vec<ClientIx> = self.holds.without_hold().map(|(client, _)| client).collect();
-        others.sort_by(|left, right| self.compare_clients(*left, *right));
-
+    pub fn waiters(&self) -> Vec<Waiter> {
         let mut waiters = Vec::new();
-        for client in self.owners_in_order().into_iter().chain(others) {
-            let WaitingClient { demand, wait, .. } = &self.holds.waiting[&client];
-            let (framework, role) = self.names_of(client);
-            waiters.push(Waiter { framework, role, demand: demand.clone(), wait: wait.clone() });
+        for (key, claim) in &self.holds.claims {
+            let (framework, _) = self.names_of(key.client);
+            waiters.push(Waiter { framework, demand: claim.demand.clone(), wait: self.wait_of(key) });
         }
+        waiters.sort_by(|left, right| left.framework.cmp(&right.framework));
         waiters
     }
 
-    /// The clients whose holds wait for an offer, in the order in which they are served.
-    fn owners_in_order(&self) -> Vec<ClientIx> {
-        let open = self.holds.all().filter(|(client, _)| self.holds.waiting[client].offered.is_none());
-        let sorted: BTreeSet<_> = open
-            .map(|(client, hold)| (hold.precedence, hold.since, &self.clients.get(client).role, client))
-            .collect();
-        sorted.into_iter().map(|(.., client)| client).collect()
+    /// The claims whose holds wait for an offer, in the order in which they are served.
+    fn holds_in_order(&self) -> Vec<ClaimKey> {
+        let open = self.holds.all().filter(|(key, _)| self.holds.claims[key].open_tasks() > 0);
+        let sorted: BTreeSet<_> =
+            open.map(|(key, hold)| (hold.precedence, hold.since, self.names_of(key.client), key)).collect();
+        sorted.into_iter().map(|(.., key)| key.clone()).collect()
     }
 
-    /// The part of `free` that a hold can gather without the headroom for the guarantees of other roles. The
-    /// hold could never use that headroom. `earlier` has the amounts in the hold's other places.
-    fn beside_guarantees(&self, client: ClientIx, free: Resources, earlier: &[Amount]) -> Resources {
-        let own = self.clients.get(client).quota.map(|quota| self.quotas.lacking(quota)).unwrap_or_default();
-        let mut room = self.quotas.room(None);
-        for (kind, spare) in &mut room.headroom {
-            *spare = spare.saturating_add(sum_of(&own, *kind)).saturating_sub(sum_of(earlier, *kind)).max(0);
-        }
-
-        let Some(bounds) = room.target(&self.kinds) else { return free };
-        let countable = free.filter(counts);
-        free.saturating_sub(&countable).saturating_add(&countable.shrink_to_limits(&bounds))
+    /// Returns false if the top-level role has another hold for new work of this kind.
+    fn team_may_hold(&self, key: &ClaimKey) -> bool {
+        let is_rival = |other: &ClaimKey| {
+            other.id.kind == key.id.kind && self.team_of(other.client) == self.team_of(key.client)
+        };
+        key.id.kind.is_owed() || !self.holds.held.iter().any(is_rival)
     }
 
-    /// The hold in the top-level role of `role`, with its owner.
-    pub(crate) fn hold_of_team(&self, role: &Role) -> Option<(ClientIx, &Hold)> {
-        self.holds.all().find(|(client, _)| self.clients.get(*client).role.top_level() == role.top_level())
+    /// The known agents of a hold, once for each task.
+    fn places_of(&self, key: &ClaimKey) -> Vec<AgentIx> {
+        self.holds.claims[key].places().iter().filter_map(|agent| self.agents.find(agent)).collect()
+    }
+
+    /// The known agents that a demand names.
+    fn named_agents(&self, key: &ClaimKey) -> Vec<AgentIx> {
+        let named = self.holds.claims[key].demand.agents.iter().flatten();
+        named.filter_map(|agent| self.agents.find(agent)).collect()
+    }
+
+    pub(crate) fn team_of(&self, client: ClientIx) -> &str {
+        self.clients.get(client).role.top_level()
     }
 
     pub(crate) fn names_of(&self, client: ClientIx) -> (FrameworkId, Role) {
@@ -305,23 +431,55 @@ impl Allocator {
     }
 }
 
+impl ClaimKey {
+    fn range_of(client: ClientIx) -> std::ops::Range<Self> {
+        let id = ClaimId { kind: DemandKind::Replacement, ..ClaimId::default() };
+        Self { client, id: id.clone() }..Self { client: ClientIx(client.0 + 1), id }
+    }
+}
+
 impl Holds {
-    /// The holds with their owners.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (ClientIx, &Hold)> {
-        let owners = self.owners.ones().map(ClientIx);
-        owners.filter_map(|client| Some((client, self.waiting.get(&client)?.wait.hold.as_ref()?)))
+    /// Updates the sets of claims after a change of one.
+    fn index(&mut self, key: &ClaimKey) {
+        let claim = self.claims.get(key);
+        let demand = claim.map(|claim| &claim.demand);
+        let sets = [
+            (&mut self.held, claim.is_some_and(|claim| claim.hold.is_some())),
+            (&mut self.owed, demand.is_some_and(|demand| demand.kind.is_owed())),
+            (&mut self.passing, demand.is_some_and(backfill::may_pass)),
+        ];
+        for (set, is_member) in sets {
+            if is_member {
+                set.insert(key.clone());
+            } else {
+                set.remove(key);
+            }
+        }
     }
 
-    /// The waiting clients that have neither a hold nor an offer.
-    fn without_hold(&self) -> impl Iterator<Item = (ClientIx, &WaitingClient)> {
-        let all = self.waiting.iter().map(|(client, waiting)| (*client, waiting));
-        all.filter(|(_, waiting)| waiting.wait.hold.is_none() && waiting.offered.is_none())
+    fn keys_of(&self, client: ClientIx) -> Vec<ClaimKey> {
+        self.claims.range(ClaimKey::range_of(client)).map(|(key, _)| key.clone()).collect()
+    }
+
+    /// The holds with their claims.
+    pub(crate) fn all(&self) -> impl Iterator<Item = (&ClaimKey, &Hold)> {
+        self.held.iter().filter_map(|key| Some((key, self.claims.get(key)?.hold.as_ref()?)))
+    }
+
+    /// Returns true if a client has a hold for new work.
+    pub(crate) fn has_hold_for_new_work(&self, client: ClientIx) -> bool {
+        self.held.range(ClaimKey::range_of(client)).any(|key| !key.id.kind.is_owed())
+    }
+
+    /// Records that a task has ended. A hold on its agent may now start sooner, and allow less backfill.
+    pub(crate) fn note_release(&mut self, agent_ix: AgentIx) {
+        self.needs_update |= !self.passing.is_empty() && self.booked_agents.has(agent_ix.0);
     }
 
     /// Continues the waits whose offers of an agent were not issued, or have gone with the agent.
     pub(crate) fn forget_offers_of(&mut self, agent_ix: AgentIx) {
-        for waiting in self.waiting.values_mut().filter(|waiting| waiting.offered == Some(agent_ix)) {
-            waiting.offered = None;
+        for claim in self.claims.values_mut() {
+            claim.offered.retain(|other| *other != agent_ix);
         }
     }
 
@@ -329,31 +487,9 @@ impl Holds {
     pub(crate) fn forget_launches_of(&mut self, client: ClientIx) {
         self.launches.remove(&client);
     }
-}
 
-fn fits(size: &Quantities, resources: &Resources) -> bool {
-    is_allocatable(resources, std::slice::from_ref(size))
-}
-
-/// The resources on which a hold in `role` can rely.
-pub(crate) fn usable(resources: &Resources, role: &Role) -> Resources {
-    resources.filter(|resource| resource.is_allocatable_to(role) && !resource.revocable && !resource.shared)
-}
-
-/// Takes up to `size` out of `room`. Reservations come first, because they use quota anyway.
-pub(crate) fn take_up_to(size: &Quantities, room: &Resources) -> Resources {
-    let reserved = room.filter(|resource| resource.reserved_role().is_some()).shrink_to(size);
-    let rest = size.saturating_sub(&reserved.quantities());
-    reserved.saturating_add(&room.unreserved().shrink_to(&rest))
-}
-
-/// The amounts by which `size` exceeds `limits`. Resources that `limits` does not name are unlimited.
-pub(crate) fn excess(size: &Quantities, limits: &Quantities) -> Quantities {
-    let mut excess = Quantities::default();
-    for (name, limit) in limits.iter() {
-        if size.get(name) > limit {
-            excess.set(name.clone(), size.get(name).saturating_sub(limit));
-        }
+    /// Forgets a removed framework, whose stored waits have gone with it.
+    pub(crate) fn forget_framework(&mut self, framework: &FrameworkId) {
+        self.changed.remove(framework);
     }
-    excess
 }

@@ -81,6 +81,7 @@
 mod agent;
 mod allocation_cycle;
 mod allocator;
+mod arrivals;
 mod bit_set;
 mod borrowers;
 mod client;
@@ -120,7 +121,7 @@ pub use config::Config;
 pub use drf::Drf;
 pub use explain::{Reason, Why};
 pub use guarantees::allowed_by_guarantees;
-pub use holds::{QueuedClient, Waiter, Workload, smallest_offer};
+pub use holds::{Occupant, QueuedClient, Waiter, Workload, smallest_offer};
 pub use inverse_offers::InversePlan;
 pub use offer_expiry::IssuedOffer;
 pub use policy::{Contender, Policies, Policy, Rank, Ranking};

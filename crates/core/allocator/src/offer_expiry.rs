@@ -304,7 +304,8 @@ impl Allocator {
                 Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
                 Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => next_tick,
                 result => {
-                    competitor.can_use_agent = is_offerable && result.is_ok();
+                    let has_slot = self.has_slot_for(competitor.client, agent_ix, &free_resources.resources);
+                    competitor.can_use_agent = is_offerable && (result.is_ok() || has_slot);
                     competitor.lacks_headroom &= frees_headroom;
                     return competitor.can_use_agent || competitor.is_at_limit || competitor.lacks_headroom;
                 }

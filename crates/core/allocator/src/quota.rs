@@ -3,7 +3,8 @@
 //!
 //! Quota belongs to top-level roles and applies to their whole subtree. The consumption of a role is the sum
 //! of everything reserved for its subtree, held or not, and the unreserved, non-revocable resources that the
-//! subtree holds, except those of replaced instances. While no role has quota, nothing is counted.
+//! subtree holds. The leader adjusts it for the slots of services, which are charged what they own. While no
+//! role has quota, nothing is counted.
 
 use mesarch_types::{Quantities, Quota, Resource, Resources, Role, Scalar};
 use smallvec::SmallVec;
@@ -23,8 +24,10 @@ pub(crate) struct RoleQuota {
     guarantees: Vec<Amount>,
     limits: Vec<Amount>,
     consumed: Vec<i64>,
-    /// The part of `consumed` that is reserved, and so does not end with any task.
-    reserved: Vec<i64>,
+    /// The amounts that slots own without holding them. They are not a part of `consumed`.
+    kept: Vec<i64>,
+    /// The held amounts that `consumed` leaves out.
+    uncounted: Vec<Amount>,
     /// The clients of the role and its descendants.
     clients: BitSet,
 }
@@ -33,9 +36,7 @@ pub(crate) struct RoleQuota {
 pub(crate) struct Quotas {
     by_role: Index<Role, QuotaIx>,
     slots: Slab<QuotaIx, RoleQuota>,
-    /// All resources that are unreserved and not revocable, on agents that may be offered.
-    capacity: Vec<i64>,
-    /// The part of `capacity` that no client holds.
+    /// The unreserved, non-revocable resources that no client holds, on agents that may be offered.
     free: Vec<i64>,
     /// Sum of the resources that all guarantees lack.
     required: Vec<i64>,
@@ -79,27 +80,27 @@ fn numbered_amounts(kinds: &mut ResourceKinds, quantities: &Quantities) -> Vec<A
 }
 
 impl RoleQuota {
-    /// The part of the limits that the role's reservations leave for unreserved resources.
-    pub(crate) fn unreserved_limits(&self, kinds: &ResourceKinds) -> Quantities {
-        self.quota.limits().saturating_sub(&kinds.quantities(&self.reserved))
-    }
-
-    /// The part of the guarantees that the role's reservations do not meet.
-    pub(crate) fn unreserved_guarantees(&self, kinds: &ResourceKinds) -> Quantities {
-        self.quota.guarantees().saturating_sub(&kinds.quantities(&self.reserved))
-    }
-
     /// Returns the amount that the guarantee for `kind` still lacks.
     fn lack(&self, kind: usize) -> i64 {
         let guarantee = self.guarantees.iter().find(|(named, _)| *named == kind);
         guarantee.map_or(0, |(_, amount)| amount.saturating_sub(at(&self.consumed, kind)).max(0))
     }
 
+    /// The consumption together with the amount that slots keep.
+    fn charged(&self, kind: usize) -> i64 {
+        at(&self.consumed, kind).saturating_add(at(&self.kept, kind))
+    }
+
+    /// The part of [`Self::lack`] that new work may use.
+    fn unused_guarantee(&self, kind: usize) -> i64 {
+        self.lack(kind).saturating_sub(at(&self.kept, kind).max(0)).max(0)
+    }
+
     /// Returns the amounts that the role may still consume, for each kind with a limit.
     fn remaining_limits(&self) -> Amounts {
         self.limits
             .iter()
-            .map(|(kind, limit)| (*kind, limit.saturating_sub(at(&self.consumed, *kind)).max(0)))
+            .map(|(kind, limit)| (*kind, limit.saturating_sub(self.charged(*kind)).max(0)))
             .collect()
     }
 
@@ -138,11 +139,6 @@ impl Quotas {
         &self.slots[quota].clients
     }
 
-    /// The resources from which guarantees can be met, held or not.
-    pub(crate) fn capacity(&self, kinds: &ResourceKinds) -> Quantities {
-        kinds.quantities(&self.capacity)
-    }
-
     /// Returns true if any role has an unmet guarantee.
     pub(crate) fn has_unmet_guarantee(&self) -> bool {
         self.required.iter().any(|amount| *amount > 0)
@@ -159,10 +155,10 @@ impl Quotas {
         self.unmet.has(quota.0)
     }
 
-    /// The resources that a role's guarantees lack.
+    /// The resources that a role's guarantees have left for new work.
     pub(crate) fn lacking(&self, quota: QuotaIx) -> Amounts {
         let quota = &self.slots[quota];
-        let lacking = quota.guarantees.iter().map(|(kind, _)| (*kind, quota.lack(*kind)));
+        let lacking = quota.guarantees.iter().map(|(kind, _)| (*kind, quota.unused_guarantee(*kind)));
         lacking.filter(|(_, amount)| *amount > 0).collect()
     }
 
@@ -175,6 +171,26 @@ impl Quotas {
                 .map(|(kind, need)| (kind, at(&self.free, kind).saturating_sub(*need).max(0)))
                 .collect(),
         }
+    }
+
+    /// Like [`Self::room`], for work that may use the guarantee of its role, and is charged for the `granted`
+    /// amount of each kind already.
+    pub(crate) fn room_with_guarantee(
+        &self,
+        quota: Option<QuotaIx>,
+        granted: impl Fn(usize) -> i64,
+    ) -> QuotaBounds {
+        let mut room = self.room(quota);
+        let Some(quota) = quota.map(|quota| &self.slots[quota]) else { return room };
+
+        for (kind, left) in &mut room.limit {
+            *left = left.saturating_add(granted(*kind));
+        }
+        for (kind, spare) in &mut room.headroom {
+            let own = quota.unused_guarantee(*kind).saturating_add(granted(*kind)).min(quota.lack(*kind));
+            *spare = spare.saturating_add(own);
+        }
+        room
     }
 
     /// The free amounts minus the amounts that guarantees lack, for each lacking kind. They can be negative.
@@ -211,6 +227,20 @@ impl Quotas {
         }
     }
 
+    /// Like [`Self::give`]. The resources of an agent that must not be offered are not a part of `free`.
+    pub(crate) fn hold(&mut self, quota: Option<QuotaIx>, kind: usize, change: i64, is_offerable: bool) {
+        if is_offerable {
+            self.give(quota, kind, change);
+        } else if let Some(quota) = quota {
+            self.consume(quota, kind, change);
+        }
+    }
+
+    /// Changes the amount that the slots of a role keep.
+    pub(crate) fn keep(&mut self, quota: QuotaIx, kind: usize, change: i64) {
+        add(&mut self.slots[quota].kept, kind, change);
+    }
+
     /// Records that a client takes (`sign` 1) or gives back (−1) resources of any kind. `is_offerable` says
     /// whether their agent may be offered.
     pub(crate) fn book(
@@ -226,21 +256,14 @@ impl Quotas {
         }
 
         for (kind, amount) in kinds.amounts_of(resources, counts) {
-            let change = sign.wrapping_mul(amount);
-            if is_offerable {
-                self.give(quota, kind, change);
-            } else if let Some(quota) = quota {
-                // The resources of this agent are not a part of `free`.
-                self.consume(quota, kind, change);
-            }
+            self.hold(quota, kind, sign.wrapping_mul(amount), is_offerable);
         }
         self.loosened |= sign < 0;
     }
 
-    /// Adds (`sign` 1) or subtracts (−1) the capacity and free resources of an agent that may be offered.
+    /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent that may be offered.
     fn count_free(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
         for (kind, amount) in kinds.amounts_of(agent.total(), counts) {
-            add(&mut self.capacity, kind, amount.wrapping_mul(sign));
             add(&mut self.free, kind, amount.wrapping_mul(sign));
         }
 
@@ -265,27 +288,23 @@ impl Quotas {
                 let kind = kinds.number(&resource.name);
                 let change = sign.wrapping_mul(amount.0.wrapping_mul(copies));
                 self.consume(quota, kind, change);
-                add(&mut self.slots[quota].reserved, kind, change);
             }
         }
         self.loosened = true;
     }
 
-    /// Takes the replaced instances of an agent out of the consumption (`sign` 1), or puts them back (−1).
-    pub(crate) fn exempt_replaced(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
-        for (role, amounts) in agent.view.iter().flat_map(|view| &view.replaced) {
-            let Some(quota) = self.of_role(role) else { continue };
-            for (kind, amount) in numbered_amounts(kinds, amounts) {
-                self.consume(quota, kind, amount.wrapping_mul(-sign));
-            }
-            self.loosened = true;
+    /// Takes the uncounted amounts of a role out of its consumption (`sign` 1), or puts them back (−1).
+    fn leave_out_uncounted(&mut self, quota: QuotaIx, sign: i64) {
+        for (kind, amount) in self.slots[quota].uncounted.clone() {
+            self.consume(quota, kind, amount.wrapping_mul(-sign));
         }
     }
 
-    /// Returns the consumption of a role with quota.
+    /// Returns the amounts that count against the limit of a role with quota.
     pub(crate) fn consumed(&self, role: &Role, kinds: &ResourceKinds) -> Option<Quantities> {
         let quota = &self.slots[self.by_role.get(role.as_str())?];
-        Some(kinds.quantities(&quota.consumed))
+        let count = quota.consumed.len().max(quota.kept.len());
+        Some(kinds.quantities(&(0..count).map(|kind| quota.charged(kind)).collect::<Vec<_>>()))
     }
 }
 
@@ -328,6 +347,20 @@ impl Allocator {
         }
     }
 
+    pub(crate) fn replace_adjustment(&mut self, role: &Role, kept: &Quantities, uncounted: &Quantities) {
+        let Some(quota) = self.quotas.of_role(role) else { return };
+
+        self.quotas.leave_out_uncounted(quota, -1);
+        self.quotas.slots[quota].uncounted = numbered_amounts(&mut self.kinds, uncounted);
+        self.quotas.leave_out_uncounted(quota, 1);
+
+        self.quotas.slots[quota].kept.clear();
+        for (kind, amount) in numbered_amounts(&mut self.kinds, kept) {
+            self.quotas.keep(quota, kind, amount);
+        }
+        self.quotas.loosened = true;
+    }
+
     /// Replaces the quotas of some roles. An empty quota removes the quota of its role. All clients and
     /// agents are visited once, however many quotas change.
     pub(crate) fn replace_quotas(&mut self, quotas: impl IntoIterator<Item = Quota>) {
@@ -368,7 +401,8 @@ impl Allocator {
                 guarantees,
                 limits,
                 consumed: Vec::new(),
-                reserved: Vec::new(),
+                kept: Vec::new(),
+                uncounted: Vec::new(),
                 clients: BitSet::default(),
             };
             let quota_ix = self.quotas.slots.insert(entry);
@@ -396,12 +430,10 @@ impl Allocator {
         let kinds = &mut self.kinds;
 
         // Start as if the cluster were empty: every guarantee lacks its full amount.
-        quotas.capacity.clear();
         quotas.free.clear();
         quotas.required.clear();
         for (quota_ix, quota) in quotas.slots.iter_mut() {
             quota.consumed.clear();
-            quota.reserved.clear();
             quotas.unmet.put(quota_ix.0, quota.lacks());
         }
         for (_, quota) in quotas.slots.iter() {
@@ -412,7 +444,6 @@ impl Allocator {
 
         for (_, agent) in self.agents.slots.iter() {
             quotas.book_reservations(kinds, agent.total(), 1);
-            quotas.exempt_replaced(kinds, agent, 1);
             if agent.is_offerable(self.whitelist.as_ref()) {
                 quotas.count_free(kinds, agent, 1);
             }
@@ -420,6 +451,9 @@ impl Allocator {
             for holder in &agent.holders {
                 quotas.book(kinds, self.clients.get(holder.client).quota, &holder.held, 1, false);
             }
+        }
+        for quota in quotas.all().collect::<Vec<_>>() {
+            quotas.leave_out_uncounted(quota, 1);
         }
         quotas.loosened = true;
     }

@@ -2,14 +2,14 @@
 //!
 //! A role competes with its sibling roles by the resources that its whole subtree holds. The frameworks of a
 //! role form one additional child of that role, named `role/.`. Within this child, the frameworks compete
-//! with each other.
+//! with each other. The stored jobs of one user form a further child there, and compete as one.
 //!
 //! The sorted lists contain only nodes with clients that want offers. [`Tree::refresh`] updates them lazily.
 //! For policies that rank per agent, the order is computed during each walk.
 
 use std::{
     cmp::{Ordering, Reverse},
-    collections::BinaryHeap,
+    collections::{BTreeSet, BinaryHeap},
     sync::Arc,
 };
 
@@ -31,6 +31,8 @@ enum Kind {
     Role,
     /// The group of a role's own frameworks.
     Own,
+    /// The group of a user's jobs in one role.
+    User,
     /// A client: one framework in one role.
     Client(ClientIx),
 }
@@ -169,14 +171,12 @@ impl Tree {
         self.nodes[node].wanting
     }
 
-    /// Adds a framework to a role, and creates missing parent nodes. `preference_of` returns the settings of
+    /// Returns the parent for a new client, and creates missing nodes. `preference_of` returns the settings of
     /// a role.
-    pub(crate) fn add_client(
+    pub(crate) fn add_parents(
         &mut self,
         role: &Role,
-        framework: &FrameworkId,
-        client: ClientIx,
-        preference: WeightAndPriority,
+        user: Option<&str>,
         preference_of: impl Fn(&str) -> WeightAndPriority,
     ) -> NodeIx {
         let mut node = self.root;
@@ -195,7 +195,22 @@ impl Tree {
             child
         });
 
-        self.add_child(own, Kind::Client(client), framework.as_str().into(), preference)
+        // No id of a framework has a slash.
+        let Some(name) = user.map(|user| format!("/{user}")) else { return own };
+        match self.nodes[own].by_name.get(self.position(own, &name)) {
+            Some(group) if *self.nodes[*group].name == *name => *group,
+            _ => self.add_child(own, Kind::User, name.into(), WeightAndPriority::default()),
+        }
+    }
+
+    pub(crate) fn add_client(
+        &mut self,
+        parent: NodeIx,
+        framework: &FrameworkId,
+        client: ClientIx,
+        preference: WeightAndPriority,
+    ) -> NodeIx {
+        self.add_child(parent, Kind::Client(client), framework.as_str().into(), preference)
     }
 
     fn add_child(
@@ -276,7 +291,7 @@ impl Tree {
             match removed.kind {
                 Kind::Role => self.by_role.remove(&*removed.name),
                 Kind::Own => self.nodes[parent].own = None,
-                Kind::Client(_) => {}
+                Kind::User | Kind::Client(_) => {}
             }
             node = parent;
         }
@@ -284,6 +299,7 @@ impl Tree {
 
     /// Sets whether a client wants offers. The value must differ from the current one.
     pub(crate) fn set_wanting(&mut self, leaf: NodeIx, wanting: bool) {
+        self.mark_stale(leaf);
         let mut node = leaf;
         loop {
             let before = self.nodes[node].wanting;
@@ -413,15 +429,34 @@ impl Tree {
             stale.extend(self.nodes.iter().map(|(node, _)| node));
         }
 
+        // While a node is in the list, it can be removed and its number can be reused.
+        let mut users = BTreeSet::new();
         for node in stale.drain(..) {
             self.rerank(node, ranker);
+            let parent = self.nodes.get(node).and_then(|entry| entry.parent);
+            users.extend(parent.filter(|parent| self.nodes[*parent].kind == Kind::User));
         }
+        for user in users {
+            self.follow_first_job(user);
+            self.rerank(user, ranker);
+        }
+
         // Keep the list's memory for the next changes.
         self.stale = stale;
     }
 
+    /// Gives a user the priority and the age of the job that is first among that user's jobs.
+    fn follow_first_job(&mut self, user: NodeIx) {
+        let Some(first) = self.nodes[user].order.iter().next().map(|key| &self.nodes[key.node]) else {
+            return;
+        };
+        let priority = first.preference.priority;
+        let submitted = first.submitted;
+        self.nodes[user].preference.priority = priority;
+        self.nodes[user].submitted = submitted;
+    }
+
     fn rerank(&mut self, node: NodeIx, ranker: &RankContext<'_>) {
-        // While a node is in the list, it can be removed and its number can be reused.
         let Some(entry) = self.nodes.get_mut(node) else { return };
         let Some(parent) = entry.parent else { return };
         entry.stale = false;
@@ -513,7 +548,7 @@ impl AgentRanking<'_> {
 
     fn ranking_below(&self, kind: Kind) -> Ranking {
         match kind {
-            Kind::Own => self.ranker.policies.frameworks.ranking(),
+            Kind::Own | Kind::User => self.ranker.policies.frameworks.ranking(),
             Kind::Role | Kind::Client(_) => self.ranker.policies.roles.ranking(),
         }
     }
@@ -544,7 +579,7 @@ impl Node {
     fn policy<'a>(&self, policies: &'a Policies) -> &'a dyn Policy {
         match self.kind {
             Kind::Role | Kind::Own => &*policies.roles,
-            Kind::Client(_) => &*policies.frameworks,
+            Kind::User | Kind::Client(_) => &*policies.frameworks,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesarch_types::{FrameworkId, Priority, Quota, Role, Weight};
+use mesarch_types::{FrameworkId, Priority, Quantities, Quota, Role, Weight};
 
 use crate::{Policies, allocator::Allocator, index::AgentIx, role_tree::WeightAndPriority};
 
@@ -82,10 +82,23 @@ impl Allocator {
         self.replace_quotas(quotas);
     }
 
+    /// Corrects the consumption of a role with a quota for the slots of its services.
+    ///
+    /// The slots own `kept` without holding it. It counts against the limit, and stays free for them as far as
+    /// the guarantee reaches. They hold `uncounted` without being charged for it.
+    pub fn adjust_quota(&mut self, role: &Role, kept: &Quantities, uncounted: &Quantities) {
+        self.replace_adjustment(role, kept, uncounted);
+    }
+
     /// Sets the hosts whose agents may be offered; `None` allows all hosts. Newly allowed agents are offered
     /// from the next tick on.
     pub fn set_whitelist(&mut self, hosts: Option<Whitelist>) {
         if self.whitelist != hosts {
+            for (agent_ix, agent) in self.agents.slots.iter() {
+                if !agent.is_offerable(self.whitelist.as_ref()) && agent.is_offerable(hosts.as_ref()) {
+                    self.agents.arrived.set(agent_ix.0);
+                }
+            }
             self.whitelist = hosts;
             self.agents.waiting.unite(&self.agents.may_have_free);
             self.recount_quotas();

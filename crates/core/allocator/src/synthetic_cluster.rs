@@ -209,7 +209,6 @@ fn agent(shape: Shape, number: usize, plain: &Resources) -> AgentView {
         hostname: format!("host-{number}").into(),
         attributes: [].into(),
         total: plain + &reserved,
-        replaced: Vec::new(),
         capabilities: AgentCapabilities::all(),
         active: true,
         region: None,

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_allocator::{Allocator, IssuedOffer, Reason, RecoveryCause, Registry, Stats, Why};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
-    Change, Holding, Released, ReplicatedFilter, State,
-    model::{Agent, Framework, Offer},
+    Change, Holding, LEVEL_2, QuotaAdjustment, Released, ReplicatedFilter, State,
+    model::{Agent, Offer},
 };
 use mesarch_types::{
     AgentConditions, AgentId, AgentView, Epoch, FrameworkId, Millis, Priority, Quantities, Quota,
@@ -19,7 +19,7 @@ use mesarch_types::{
 };
 
 use crate::{
-    borrowers::{Borrowers, adds_borrower, has_borrowers, regular_part},
+    borrowers::{Borrowers, adds_borrower, has_borrowers, regular_part, set_framework},
     config::Config,
 };
 
@@ -35,8 +35,6 @@ pub(crate) struct AllocatorIndex {
     applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
-    /// True if slots may have lost their places since the allocator was told the lost quota.
-    pub(crate) must_count_lost_quota: bool,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
@@ -63,15 +61,19 @@ impl AllocatorIndex {
             registry,
             applied: AppliedSettings::default(),
             conditions: BTreeMap::new(),
-            must_count_lost_quota: true,
         };
         index.set_allocation_settings(state);
 
         for framework in state.frameworks() {
-            index.allocator.set_framework(regular_part(framework.view()));
-            index.set_demand(framework, state.now());
-            for (role, wait) in &framework.waits {
-                index.allocator.restore_wait(&framework.id, role, wait);
+            set_framework(
+                &mut index.allocator,
+                state,
+                regular_part(framework.view()),
+                framework,
+                state.now(),
+            );
+            for wait in &framework.waits {
+                index.allocator.restore_wait(&framework.id, wait);
             }
         }
         for agent in state.agents() {
@@ -91,11 +93,6 @@ impl AllocatorIndex {
             index.allocator.add_inverse_offer(framework, agent);
         }
         index
-    }
-
-    fn set_demand(&mut self, framework: &Framework, now: Millis) {
-        let declared = framework.demand.as_ref().map(|slot| &slot.demand);
-        self.allocator.set_demand(&framework.id, declared, now);
     }
 
     /// The regular allocator, and then the borrowers' one.
@@ -214,12 +211,10 @@ impl AllocatorIndex {
             Change::AgentRemoved(id) => {
                 self.conditions.remove(id);
                 self.allocator.remove_agent(id);
-                self.must_count_lost_quota = true;
             }
             Change::Framework(id) => {
                 if let Some(framework) = state.framework(id) {
-                    self.allocator.set_framework(regular_part(framework.view()));
-                    self.set_demand(framework, now);
+                    set_framework(&mut self.allocator, state, regular_part(framework.view()), framework, now);
                 }
             }
             Change::FrameworkRemoved(id) => {
@@ -232,7 +227,7 @@ impl AllocatorIndex {
                 self.allocator.revive(framework, roles);
                 // A stack revives its offers with each new demand.
                 if let Some(framework) = state.framework(framework) {
-                    self.set_demand(framework, now);
+                    self.allocator.set_demands(&framework.id, &framework.claims(), now);
                 }
             }
             Change::Taken(Holding { framework, role, agent, resources }) => {
@@ -258,7 +253,9 @@ impl AllocatorIndex {
             Change::Converted { holding: Holding { framework, role, agent, resources }, made } => {
                 self.allocator.convert(framework, role, agent, resources, made);
             }
-            Change::PlaceLeft => self.must_count_lost_quota = true,
+            Change::QuotaAdjusted(team, QuotaAdjustment { kept, uncounted }) => {
+                self.allocator.adjust_quota(team, kept, uncounted)
+            }
             Change::AllocationSettings => self.set_allocation_settings(state),
             Change::TaskAdded(framework, task) => {
                 if let Some(task) = state.task(framework, task) {
@@ -326,6 +323,10 @@ impl AllocatorIndex {
         let empty = |role: &Role| Quota::stored(role.clone(), &Quantities::default(), Quantities::default());
         let gone = self.applied.quotas.difference(&present).map(empty);
         self.allocator.set_quotas(gone.chain(state.quotas().cloned()));
+        for team in &present {
+            let QuotaAdjustment { kept, uncounted } = state.quota_adjustment(team.as_str());
+            self.allocator.adjust_quota(team, &kept, &uncounted);
+        }
         self.applied.quotas = present;
     }
 
@@ -416,7 +417,8 @@ impl AllocatorIndex {
             Self::compare(actual, rebuilt, state)?;
         }
 
-        for quota in state.quotas() {
+        // At level 1, `apply` leaves out replaced instances, and the planner does not.
+        for quota in state.quotas().filter(|_| state.level() >= LEVEL_2) {
             if consumption_differs(&self.allocator, state, quota.role()) {
                 return Err(IndexError::Consumed(quota.role().clone()));
             }
@@ -455,8 +457,8 @@ impl AllocatorIndex {
 /// Returns true if the planner and `apply` count different consumption for a role.
 fn consumption_differs(actual: &Allocator, state: &State, role: &Role) -> bool {
     let indexed = actual.consumed(role).unwrap_or_default();
-    let committed = state.consumed(role);
-    committed.is_none_or(|committed| !committed.contains(&indexed) || !indexed.contains(committed))
+    let committed = state.consumed(role.as_str());
+    committed.is_none_or(|committed| !committed.contains(&indexed) || !indexed.contains(&committed))
 }
 
 fn check_agent(actual: &Allocator, rebuilt: &Allocator, agent: &Agent) -> Result<(), IndexError> {

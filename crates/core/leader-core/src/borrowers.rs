@@ -33,7 +33,7 @@ impl Borrowers {
         };
 
         for framework in state.frameworks() {
-            set_framework(&mut borrowers.allocator, framework, state.now());
+            set_borrower(&mut borrowers.allocator, state, framework);
         }
         for agent in state.agents() {
             borrowers.follow_agent(regular, agent);
@@ -64,7 +64,7 @@ impl Borrowers {
             Change::AgentRemoved(id) => allocator.remove_agent(id),
             Change::Framework(id) => {
                 if let Some(framework) = state.framework(id) {
-                    set_framework(allocator, framework, state.now());
+                    set_borrower(allocator, state, framework);
                 }
             }
             Change::FrameworkRemoved(id) => allocator.remove_framework(id),
@@ -72,7 +72,7 @@ impl Borrowers {
                 allocator.revive(framework, roles);
                 // A stack revives its offers with each new demand.
                 if let Some(framework) = state.framework(framework) {
-                    set_framework(allocator, framework, state.now());
+                    set_borrower(allocator, state, framework);
                 }
             }
             Change::OfferRemoved { offer, .. } => allocator.offer_ended(offer),
@@ -129,11 +129,25 @@ pub(crate) fn regular_part(mut view: FrameworkView) -> FrameworkView {
 }
 
 /// Sets a framework with only its preemptible roles. Its demand decides the order within a role.
-fn set_framework(allocator: &mut Allocator, framework: &Framework, now: Millis) {
+fn set_borrower(allocator: &mut Allocator, state: &State, framework: &Framework) {
     let mut view = framework.view();
     view.roles.retain(Role::is_preemptible);
+    set_framework(allocator, state, view, framework, state.now());
+}
+
+/// Passes a framework to one of the two allocators. `view` has the roles of that allocator.
+pub(crate) fn set_framework(
+    allocator: &mut Allocator,
+    state: &State,
+    view: FrameworkView,
+    framework: &Framework,
+    now: Millis,
+) {
+    if let Some(stack) = state.stack_of(&framework.id).filter(|stack| stack.is_detached_run) {
+        allocator.set_user(&framework.id, &stack.creator);
+    }
     allocator.set_framework(view);
-    allocator.set_demand(&framework.id, framework.demand.as_ref().map(|slot| &slot.demand), now);
+    allocator.set_demands(&framework.id, &framework.claims(), now);
 }
 
 fn agent_with_other_use(change: &Change) -> Option<&AgentId> {

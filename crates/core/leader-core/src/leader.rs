@@ -18,10 +18,9 @@ use crate::{
     config::Config,
     counters::Counters,
     frameworks::Frameworks,
-    holds,
+    holds::{self, WaitRecorder},
     inverse_offer_planner::InversePlanner,
     links::Links,
-    lost_quota,
     message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner, rescind_expired},
     proposals::{ProposalKind, ProposalTracker},
@@ -60,6 +59,7 @@ pub(crate) struct Components {
     index: AllocatorIndex,
     planner: Planner,
     inverse: InversePlanner,
+    waits: WaitRecorder,
     /// True while the timer for repeating the final statuses of operations is set.
     repeats_operations: bool,
 }
@@ -88,6 +88,7 @@ impl Leader {
             index: AllocatorIndex::rebuild(&shared.config, state),
             planner: Planner::new(index),
             inverse: InversePlanner::new(index),
+            waits: WaitRecorder::default(),
             repeats_operations: false,
         };
         let mut leader = Self { shared, components };
@@ -123,7 +124,11 @@ impl Leader {
             Some(_) => None,
             None => self.components.index.allocator.next_hold_review(),
         };
-        others.into_iter().chain([planner, inverse, expiry, review]).flatten().min()
+        others
+            .into_iter()
+            .chain([planner, inverse, expiry, review, self.components.waits.next()])
+            .flatten()
+            .min()
     }
 
     /// Compares the planner's index with `state`, whose entries must all have been passed to this leader.
@@ -161,7 +166,7 @@ impl Leader {
     }
 
     /// Lists the demands of regular work with their waits and holds, for tests.
-    pub fn waiters(&mut self) -> Vec<Waiter> {
+    pub fn waiters(&self) -> Vec<Waiter> {
         self.components.index.allocator.waiters()
     }
 
@@ -224,6 +229,7 @@ impl Components {
         for offer in state.offers() {
             self.index.offer_issued(offer, context.now);
         }
+        holds::continue_delays(context, &mut self.index.allocator);
     }
 
     fn handle_input(&mut self, context: &mut StepContext<'_>, input: Input) {
@@ -277,11 +283,10 @@ impl Components {
         self.removals.run(context, &self.links);
         rescind_expired(context, &mut self.index);
         if self.planner.in_flight().is_none() {
-            if std::mem::take(&mut self.index.must_count_lost_quota) {
-                lost_quota::keep(context, &mut self.index.allocator);
-            }
+            holds::delay_arrivals(context, &mut self.index.allocator);
             holds::review(context, &mut self.index.allocator);
         }
+        self.waits.run(context, &mut self.index.allocator);
         self.planner.run(context, &mut self.index);
         self.inverse.run(context, &mut self.index);
     }
@@ -308,7 +313,6 @@ impl Components {
             Timer::StreamMissing(framework, epoch) => self.frameworks.stream_due(context, &framework, epoch),
             Timer::ExpectedFrameworks => self.frameworks.expected_due(context),
             Timer::Operations => self.operations_due(context),
-            Timer::LostQuota => self.index.must_count_lost_quota |= lost_quota::needs_renewal(context.state),
         }
     }
 
@@ -372,7 +376,7 @@ impl Components {
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
             | Change::Stack(_)
-            | Change::PlaceLeft
+            | Change::QuotaAdjusted(..)
             | Change::AllocationSettings => {}
         }
     }
@@ -404,6 +408,7 @@ impl Components {
             Some(ProposalKind::Attach(link)) => self.links.answered(context, link, outcome),
             Some(ProposalKind::Plan) => self.planner.answered(context, &mut self.index, id, outcome, index),
             Some(ProposalKind::Inverse) => self.inverse.answered(context, &mut self.index, outcome, index),
+            Some(ProposalKind::Waits) => self.waits.answered(),
             Some(ProposalKind::Exit(executor, newest)) => self.exit_noted(context, executor, newest),
             Some(ProposalKind::Once | ProposalKind::WithRetry) | None => {}
         }
@@ -417,6 +422,7 @@ impl Components {
         match context.proposals.lost(id, why, context.now) {
             Some(ProposalKind::Plan) => self.planner.lost(context, &mut self.index, id),
             Some(ProposalKind::Inverse) => self.inverse.lost(context, &mut self.index),
+            Some(ProposalKind::Waits) => self.waits.lost(context, &mut self.index.allocator),
             Some(ProposalKind::Attach(link)) if why == ProposalFailure::TooLarge => {
                 self.links.too_large(context, link)
             }

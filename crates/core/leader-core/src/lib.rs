@@ -31,7 +31,6 @@ mod holds;
 mod inverse_offer_planner;
 mod leader;
 mod links;
-mod lost_quota;
 mod message;
 mod offer_planner;
 mod outage;

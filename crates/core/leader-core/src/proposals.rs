@@ -31,6 +31,8 @@ pub(crate) enum ProposalKind {
     Plan,
     /// The inverse offers in flight. If they are lost, the planner makes new ones.
     Inverse,
+    /// The changed waits in flight. If they are lost, the newest ones are proposed.
+    Waits,
 }
 
 #[derive(Debug)]

@@ -37,8 +37,6 @@ pub(crate) enum Timer {
     ExpectedFrameworks,
     /// Repeat the unacknowledged final statuses of operations.
     Operations,
-    /// Check if slots without a place still need their quota kept.
-    LostQuota,
 }
 
 impl Timer {
@@ -57,8 +55,7 @@ impl Timer {
             | Self::Removals
             | Self::RecordTime
             | Self::ExpectedFrameworks
-            | Self::Operations
-            | Self::LostQuota => self.clone(),
+            | Self::Operations => self.clone(),
         }
     }
 }

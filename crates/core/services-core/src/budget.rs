@@ -74,11 +74,14 @@ pub(crate) fn budget<'a>(view: &ServiceView<'a>, mut diagnoses: Vec<Diagnosis<'a
                 place,
                 successor: None,
             }),
-            Need::Start(defect) => starts.push(Request { target, defect, predecessor: None }),
+            Need::Start(defect) => starts.push(Request { defect, ..Request::new(target) }),
+            Need::StartLater(reason) => {
+                orders.requests.push(Request { delay: Some(reason), ..Request::new(target) })
+            }
             Need::Replace(old) => {
                 if availability.try_stop(old.member.instance, parallelism) {
                     let defect = Some(old.reason);
-                    orders.requests.push(Request { target, defect, predecessor: Some(old) });
+                    orders.requests.push(Request { target, defect, predecessor: Some(old), delay: None });
                 } else {
                     orders.waits.insert(target.id, WaitReason::Availability);
                 }

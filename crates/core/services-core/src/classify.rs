@@ -35,6 +35,8 @@ pub(crate) enum Need<'a> {
     Place(Option<Place>),
     /// A new instance, beside an old one with this defect if there is one.
     Start(Option<StopReason>),
+    /// A place for an instance that must still wait for this reason.
+    StartLater(WaitReason),
     /// A place for a successor, and then the end of this instance.
     Replace(Retirement<'a>),
     /// The end of an instance that is useless or harmful, whether or not a successor has room.
@@ -202,12 +204,19 @@ fn start<'a>(view: &ServiceView<'a>, target: Target<'a>, defect: Option<StopReas
     let has_neighbor = neighbors.any(|slot| *slot != target.id);
     let may_still_write = !view.context.is_due(may_write_until(view, target));
 
-    if others.len() > 1 || is_excluded || has_neighbor || may_still_write {
-        Need::Wait(WaitReason::Predecessor)
+    let reason = if others.len() > 1 || is_excluded || has_neighbor || may_still_write {
+        WaitReason::Predecessor
     } else if is_in_restart_delay(view, target.slot) {
-        Need::Wait(WaitReason::RestartDelay)
+        WaitReason::RestartDelay
     } else {
-        Need::Start(defect)
+        return Need::Start(defect);
+    };
+
+    // Other work must not take the room of an owed slot during its delay.
+    if others.is_empty() && target.slot.is_displaced() {
+        Need::StartLater(reason)
+    } else {
+        Need::Wait(reason)
     }
 }
 

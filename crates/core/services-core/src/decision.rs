@@ -16,11 +16,7 @@ use crate::{
     context::{Context, Inputs, Pull, ServiceView},
     job,
     orders::{ACTIONS_MAX, Orders, empty_step},
-    placement::{
-        demand::{service_with_gang, service_with_hold},
-        place,
-        supply::Supply,
-    },
+    placement::{demand::OfferTurn, place, supply::Supply},
     rollout, survey, transition,
     unknown::replaced_tasks,
     wakeup::Wakeup,
@@ -67,17 +63,24 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
         stack.current_spec(name).is_some_and(|spec| spec.placement.constraints.is_empty())
     });
 
-    // The room for a hold or a gang must not go to smaller slots of the stack.
-    if let Some(held) = service_with_hold(state, stack).or_else(|| service_with_gang(state, stack)) {
-        names.sort_by_key(|name| name.as_str() != held);
+    let framework = state.framework(&stack.framework);
+    if let Some(framework) = framework {
+        names.sort_by_cached_key(|name| OfferTurn::of(framework, name));
     }
 
+    let mut keeps_demands = false;
     for name in names {
         let Some(view) = ServiceView::new(&context, name) else {
             step.actions.push((name.clone(), ServiceAction::Remove));
             continue;
         };
-        let actions = decide_service(&view, &mut supply, &mut step);
+        let mut actions = transition::transition(&view);
+        if !actions.is_empty() {
+            // The next decision follows at once. A gap in the demands would end their holds.
+            keeps_demands |= framework.is_some_and(|framework| framework.waits_of(name).next().is_some());
+        } else if !context.is_paused() {
+            actions = decide_slots(&view, &mut supply, &mut step);
+        }
         step.actions.extend(actions.into_iter().map(|action| (name.clone(), action)));
         wakeup.add_service(&view);
     }
@@ -91,6 +94,10 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
 
     let pulls = std::mem::take(&mut supply.pulls);
     let wanted = supply.answer_offers(&mut step);
+    if keeps_demands {
+        step.offers = None;
+    }
+
     Decision {
         step: if step == empty_step(stack) { None } else { Some(step) },
         timer: wakeup.timer,
@@ -102,20 +109,15 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
 }
 
 /// Adds the launches and places of a service to the step, and returns its actions.
-fn decide_service<'a>(
+fn decide_slots<'a>(
     view: &ServiceView<'a>,
     supply: &mut Supply<'a>,
     step: &mut StepStack,
 ) -> Vec<ServiceAction> {
-    let mut actions = transition::transition(view);
-    if !actions.is_empty() || view.context.is_paused() {
-        return actions;
-    }
-
     let mut orders = slot_orders(view);
     place(view, &mut orders, supply, step);
-    actions.append(&mut orders.actions);
 
+    let mut actions = orders.actions;
     for (id, slot) in &view.service.slots {
         let reason = orders.waits.get(id).copied();
         if reason != slot.wait.map(|(known, _)| known) {

@@ -424,8 +424,14 @@ fn quota(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     } else {
         "raise the quota, or stop something"
     };
+    let kept = state.quota_adjustment(stack.role.top_level()).kept.get(name);
+    let beside = if kept.is_zero() {
+        String::new()
+    } else {
+        format!(" beside {} that its services keep for replacements and updates", amount(name, kept))
+    };
     Some(format!(
-        "quota: an instance needs {} {}, and {} has {} left; {advice}",
+        "quota: an instance needs {} {}, and {} has {} left{beside}; {advice}",
         amount(name, needed),
         label(name),
         stack.role.top_level(),

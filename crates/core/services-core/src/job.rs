@@ -2,7 +2,7 @@
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
-    command::ServiceAction,
+    command::{PlaceChange, ServiceAction},
     model::stack::{
         ACTIVE_RUNS_MAX, JobSpec, Overlap, Phase, Run, RunState, Slot, SlotId, StopReason, WaitReason,
     },
@@ -103,11 +103,23 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
         let open = slots_of(view, run)
             .filter(|(id, slot)| is_open(view, slot, job) && attempt_in(view, *id).is_none());
         for target in open.filter_map(|(id, _)| view.target(id)) {
+            // Other work may get the quota of a place on a lost agent, so the place must not return.
+            if target
+                .slot
+                .place
+                .as_ref()
+                .is_some_and(|place| view.context.state.agent(&place.agent).is_none())
+            {
+                let service = view.name.to_owned();
+                orders.places.push(PlaceChange { service, slot: target.id, place: None, successor: None });
+                continue;
+            }
+
             // An instance that was given up may have returned.
             if is_blocked || !view.is_vacant(target.id) {
                 orders.waits.insert(target.id, WaitReason::Predecessor);
             } else if view.context.is_due(restart_time(&view.spec.restart, target.slot)) {
-                orders.requests.push(Request { target, defect: None, predecessor: None });
+                orders.requests.push(Request::new(target));
             } else {
                 orders.waits.insert(target.id, WaitReason::RestartDelay);
             }

@@ -41,7 +41,7 @@
 //! | 1. transition | `rollout.rs`, `job.rs`, `transition.rs` | Does a rollout, run or slot begin or end? |
 //! | 2. classify | `spread.rs`, `classify.rs` | What does each slot need? |
 //! | 3. budget | `budget.rs` | Which starts and stops keep the service available? |
-//! | offers | `placement/held.rs`, `placement/demand.rs`, `placement/supply.rs` | What does a stack have, and what does it ask for? |
+//! | offers | `placement/held.rs`, `placement/charge.rs`, `placement/demand.rs`, `placement/level_1.rs`, `placement/supply.rs` | What does a stack have, and what does it ask for? |
 //! | 4. place | `placement/score.rs`, `placement/choice.rs`, `placement/gangs.rs`, `placement/mod.rs` | Which agent is the best? |
 //! | 5. survey | `survey.rs` | Which volumes must the agents look for? |
 //! | 6. wake up | `wakeup.rs` | When is the next decision due? |

@@ -37,6 +37,15 @@ pub(crate) struct Request<'a> {
     /// The instance that stops first, as soon as the slot has that room. Without one, the new instance starts
     /// at once.
     pub(crate) predecessor: Option<Retirement<'a>>,
+    /// The reason why the instance may not start yet. The slot then only takes its place.
+    pub(crate) delay: Option<WaitReason>,
+}
+
+impl<'a> Request<'a> {
+    /// The request for an instance that starts as soon as it has room, in a slot without another one.
+    pub(crate) fn new(target: Target<'a>) -> Self {
+        Self { target, defect: None, predecessor: None, delay: None }
+    }
 }
 
 /// An instance that should stop.

@@ -20,7 +20,6 @@ use crate::{
     context::Inputs,
     decision::{Decision, decide},
     headroom::Headroom,
-    placement::demand::service_with_gang,
     survey::{Survey, locate},
 };
 
@@ -142,7 +141,8 @@ impl Simulation {
         }
 
         // A gang is offered room for all its tasks or nothing.
-        if allowed.len() < wanted.len() && service_with_gang(&self.state, stack).is_some() {
+        let of_job = self.state.framework(&stack.framework).and_then(|framework| framework.demand.as_ref());
+        if allowed.len() < wanted.len() && of_job.is_some_and(|slot| slot.demand.is_gang()) {
             allowed.clear();
         }
         allowed

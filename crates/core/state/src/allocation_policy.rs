@@ -5,7 +5,7 @@
 //! frameworks in these roles hold. The state tracks consumption only for roles with a quota, so that clusters
 //! without quotas have no cost.
 //!
-//! Replaced instances on silent agents are left out; see `apply/stack/replaced.rs`.
+//! The slots of services are charged what they own, and not what they hold; see `slot_quota.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use mesarch_types::{
 };
 use minicbor::{Decode, Encode};
 
-use crate::{apply_context::ApplyContext, machine::State, model::Agent};
+use crate::{apply_context::ApplyContext, machine::State, model::Agent, slot_quota::Adjustments};
 
 /// Allocation policy of clusters that have not selected one.
 pub const POLICY_DEFAULT: &str = "drf";
@@ -50,6 +50,9 @@ pub(crate) struct AllocationPolicy {
     /// and their ledgers.
     #[cbor(skip)]
     pub(crate) consumed: OrdMap<Role, Quantities>,
+    /// The corrections of `consumed` for the slots of services. Derived from the stacks.
+    #[cbor(skip)]
+    pub(crate) adjustments: Adjustments,
 }
 
 /// Direction of a change in consumption.
@@ -93,7 +96,7 @@ impl AllocationPolicy {
             Direction::In => sum.saturating_add(amounts),
             Direction::Out => sum.saturating_sub(amounts),
         };
-        *sum = without_zeros(&new);
+        *sum = new.without_zeros();
     }
 }
 
@@ -123,9 +126,10 @@ impl State {
         } else {
             self.consumption(HoldingScope::All)
         };
-        let of = |role: &Role| without_zeros(&consumed.get(role).cloned().unwrap_or_default());
+        let of = |role: &Role| consumed.get(role).map(Quantities::without_zeros).unwrap_or_default();
         self.allocation_settings.consumed =
             self.allocation_settings.quotas.keys().map(|role| (role.clone(), of(role))).collect();
+        self.allocation_settings.adjustments = Adjustments::of(self);
     }
 
     /// Total non-revocable resources of all agents.
@@ -171,9 +175,4 @@ fn add(consumed: &mut Consumption, top: &str, amounts: &Quantities) {
     }
     let sum = consumed.entry(Role::from(top)).or_default();
     *sum = sum.saturating_add(amounts);
-}
-
-fn without_zeros(amounts: &Quantities) -> Quantities {
-    let positive = amounts.iter().filter(|(_, amount)| !amount.is_zero());
-    positive.map(|(kind, amount)| (kind.clone(), amount)).collect()
 }

@@ -7,7 +7,7 @@ use mesarch_types::{
     AgentId, FrameworkId, Millis, OfferId, Reason, Role, Source, TaskId, TaskState, resource::Resources,
 };
 
-use crate::{command::ExecutorKey, model::AuditRecord};
+use crate::{QuotaAdjustment, command::ExecutorKey, model::AuditRecord};
 
 /// One change. A change names the entity and does not copy it. Readers look up the entity in the state after
 /// the change, unless the entity has been removed.
@@ -113,8 +113,8 @@ pub enum Change {
     ExecutorAdded(ExecutorKey),
     /// An executor was removed.
     ExecutorRemoved(ExecutorKey),
-    /// A slot of a stack gave up its place, and has no other one yet.
-    PlaceLeft,
+    /// The slots of a top-level role with a quota are charged this much more or less than they hold.
+    QuotaAdjusted(Role, QuotaAdjustment),
     /// Weights, quotas, priorities, the whitelist or the policy changed.
     AllocationSettings,
     /// A record was added to the audit trail.

@@ -133,8 +133,11 @@ pub enum Command {
     #[n(17)]
     RescindOffers(#[n(0)] RescindOffers),
     /// Stores the waits and holds of frameworks for the next leader.
-    #[n(56)]
+    #[n(57)]
     RecordWaits(#[n(0)] RecordWaits),
+    /// Stores the waits and holds of a leader of version 0.1.
+    #[n(56)]
+    RecordWaitsOfLevel1(#[n(0)] crate::level_1::RecordWaits),
     /// Records status updates of one agent, in the agent's order.
     #[n(18)]
     RecordUpdates(#[n(0)] RecordUpdates),

@@ -67,6 +67,11 @@ fn check_indexes(state: &State) -> Result<(), Violation> {
         &rebuilt.allocation_settings.consumed,
         "the consumption matches agents and ledgers",
     )?;
+    require(
+        state.allocation_settings.adjustments == rebuilt.allocation_settings.adjustments,
+        "the adjustments of quotas match the slots",
+        &state.allocation_settings.adjustments,
+    )?;
     same(&state.executors, &rebuilt.executors, "an executor's tasks match the task table")?;
     same(&state.groups, &rebuilt.groups, "the unreported tasks of a group match the task table")?;
     same(&state.vacancies, &rebuilt.vacancies, "the vacancies match the slots and tasks")?;

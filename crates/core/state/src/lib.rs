@@ -35,12 +35,14 @@ mod pending_deliveries;
 mod pending_effects;
 mod published;
 mod queries;
+mod slot_quota;
 mod task_sizes;
 mod visibility;
 
 pub mod change;
 pub mod command;
 pub mod effect;
+pub mod level_1;
 pub mod model;
 pub mod outcome;
 pub mod snapshot;
@@ -56,11 +58,14 @@ pub use command::Command;
 pub use effect::Effect;
 pub use filters::ReplicatedFilter;
 pub use invariants::{Violation, check};
-pub use machine::{Applied, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, State, UnsupportedLevel};
+pub use machine::{
+    Applied, FEATURE_LEVEL_MAX, FEATURE_LEVEL_MIN, FEATURE_LEVELS, LEVEL_2, State, UnsupportedLevel,
+};
 pub use mesarch_types::cbor::DecodeError;
 pub use outcome::Outcome;
 pub use pending_effects::{open_work, open_work_of_agent, open_work_of_framework};
 pub use published::Published;
 pub use queries::Counts;
+pub use slot_quota::QuotaAdjustment;
 pub use snapshot::RestoreError;
 pub use visibility::Viewer;

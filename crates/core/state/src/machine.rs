@@ -33,7 +33,7 @@ use crate::{
 pub const FEATURE_LEVEL_MIN: u32 = 1;
 
 /// The feature level of all formats that are newer than version 0.1.
-pub(crate) const LEVEL_2: u32 = 2;
+pub const LEVEL_2: u32 = 2;
 
 /// The feature levels on which this build runs.
 ///
@@ -215,6 +215,7 @@ impl State {
         context.follow_stacks();
         context.take_back();
         context.settle_drains();
+        context.adjust_quotas();
         let ApplyContext { changes, effects, .. } = context;
 
         if cfg!(test) {
@@ -252,6 +253,7 @@ impl ApplyContext<'_> {
             Command::DeclineOffers(c) => self.decline_offers(c),
             Command::RescindOffers(c) => Ok(self.rescind_offers(&c)),
             Command::RecordWaits(c) => Ok(self.record_waits(c)),
+            Command::RecordWaitsOfLevel1(c) => Ok(self.record_waits_of_level_1(c)),
             Command::RecordUpdates(c) => Ok(self.record_updates(c)),
             Command::AcknowledgeUpdates(c) => Ok(self.acknowledge_updates(c)),
             Command::AgentForgot(c) => self.agent_forgot(c),

@@ -9,6 +9,7 @@ use mesarch_types::{
 };
 
 use crate::{
+    QuotaAdjustment,
     allocation_policy::{HoldingScope, POLICY_DEFAULT},
     command::{ExecutorKey, Window},
     filters::ReplicatedFilter,
@@ -464,9 +465,12 @@ impl State {
         self.consumption(HoldingScope::Used)
     }
 
-    /// Consumption of a role with a quota, including offers. `None` for a role without a quota.
-    pub fn consumed(&self, role: &Role) -> Option<&Quantities> {
-        self.allocation_settings.consumed.get(role)
+    /// The amounts that count against the limit of a top-level role: its reservations, tasks and offers, and
+    /// the quota that its slots own. `None` for a role without a quota.
+    pub fn consumed(&self, role: &str) -> Option<Quantities> {
+        let held = self.allocation_settings.consumed.get(role)?;
+        let QuotaAdjustment { kept, uncounted } = self.quota_adjustment(role);
+        Some(held.saturating_add(&kept).saturating_sub(&uncounted).without_zeros())
     }
 
     /// All role priorities other than zero.

@@ -75,6 +75,11 @@ impl Cluster {
         self.world.submit_call(set_quota(role, &quantities(guarantee), Quantities::default()));
     }
 
+    /// Replaces the quota of a role by a guarantee and a limit.
+    pub fn set_quota(&mut self, role: &str, guarantee: &str, limit: &str) {
+        self.world.submit_call(set_quota(role, &quantities(guarantee), quantities(limit)));
+    }
+
     /// Sets the weight of a role.
     pub fn set_weight(&mut self, team: &'static str, weight: u64) {
         self.take(Step::SetWeight { team, weight });
@@ -233,6 +238,14 @@ impl Cluster {
     pub fn has_failed(&self, name: &str) -> bool {
         let job = self.world.master.state.stack(name).and_then(|stack| stack.services.get(name));
         job.and_then(|job| job.runs.last()).is_some_and(|run| run.state == RunState::Failed)
+    }
+
+    /// Returns true if the state records a hold for some work.
+    pub fn has_hold(&self, name: &str) -> bool {
+        let ids = self.world.works.iter().filter(|(_, work)| work.name == name).map(|(id, _)| id);
+        let mut waits =
+            ids.filter_map(|id| self.world.master.state.framework(id)).flat_map(|known| &known.waits);
+        waits.any(|wait| wait.hold.is_some())
     }
 
     /// Number of victims. An executor with its tasks counts as one.

@@ -29,7 +29,7 @@ const WAITS: [WaitReason; 16] = [
     WaitReason::Stalls,
 ];
 const HOLDS: [HoldPrecedence; 3] =
-    [HoldPrecedence::Replacement, HoldPrecedence::Guarantee, HoldPrecedence::Ordinary];
+    [HoldPrecedence::Owed, HoldPrecedence::Guarantee, HoldPrecedence::Ordinary];
 
 /// A consequence of steps.
 #[derive(Clone, Copy, Debug, VariantArray)]

@@ -64,7 +64,7 @@ fn used_limits(state: &State, role: &Role) -> Vec<String> {
     let top = Role::from(role.top_level());
     let limits = state.quota(&top).into_iter().flat_map(|quota| quota.limits().iter());
     let used = limits.filter_map(|(name, limit)| {
-        let consumed = state.consumed(&top).map(|consumed| consumed.get(name)).unwrap_or_default();
+        let consumed = state.consumed(top.as_str()).map(|consumed| consumed.get(name)).unwrap_or_default();
         (consumed.to_f64() >= limit.to_f64() * NEARLY_USED).then(|| format!("{name} {consumed} of {limit}"))
     });
     used.collect()

@@ -34,8 +34,8 @@ const RECENT_MINUTES: usize = 10;
 const FAILURES_TOLERATED: usize = 5;
 /// Number of failures in a row from which an agent is suspected.
 const FAILURES_IN_A_ROW: usize = 3;
-/// Number of expired holds in one wait from which they need attention.
-const EXPIRED_HOLDS_MIN: u32 = 2;
+/// Age from which a hold that keeps room idle needs attention.
+const LASTING_HOLD_MS: u64 = 3_600_000;
 
 /// Positions of agents with running or finished tasks, by framework and [`View::template_of`].
 type Successes<'a> = BTreeMap<(usize, Option<(&'a str, Fingerprint)>), BTreeSet<Option<usize>>>;
@@ -131,7 +131,7 @@ impl View {
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
         problems.extend(self.rising_failures());
-        problems.extend(self.frameworks.iter().filter_map(expiring_holds).take(SAME_CODE_MAX));
+        problems.extend(self.frameworks.iter().filter_map(|row| self.lasting_hold(row)).take(SAME_CODE_MAX));
         problems.extend(self.stack_problems(self.stacks()));
         problems
     }
@@ -335,6 +335,32 @@ impl View {
         Some(about(found, Kind::Agent, [&row.agent.id], since))
     }
 
+    fn lasting_hold(&self, row: &FrameworkRow) -> Option<Problem> {
+        let has_free_cpus =
+            |id| self.state.agent(id).is_some_and(|agent| !agent.available().size_of("cpus").is_zero());
+        let holds = row.framework.waits.iter().filter_map(|wait| wait.hold.as_ref());
+        let hold =
+            holds.filter(|hold| hold.places.iter().any(has_free_cpus)).min_by_key(|hold| hold.since)?;
+        let since = self.state.wall_time(hold.since);
+        if since.0 + LASTING_HOLD_MS > self.built.0 || !row.is_present() {
+            return None;
+        }
+
+        let kind = if row.framework.is_built_in() { "stack" } else { "framework" };
+        let hosts: BTreeSet<_> = hold.places.iter().map(|agent| self.state.host_of(agent)).collect();
+        let found = problem(
+            Code::HoldLasting,
+            format!(
+                "Room on {} has been held for the {kind} {} for over an hour",
+                first_few(hosts),
+                row.name
+            ),
+            "Long tasks are in its way, and only jobs with a short time limit can use the idle room",
+            "`mesarch queue` shows what it needs. Ask for less, add an agent, or give jobs a `--time-limit`",
+        );
+        Some(about(found, Kind::Framework, [&row.framework.id], Some(since)))
+    }
+
     fn rising_failures(&self) -> Option<Problem> {
         let failures = &self.totals().failures;
         let recent: usize = failures.per_minute[..RECENT_MINUTES].iter().sum();
@@ -428,24 +454,6 @@ impl FrameworkRow {
             _ => None,
         }
     }
-}
-
-fn expiring_holds(row: &FrameworkRow) -> Option<Problem> {
-    let framework = &row.framework;
-    let waits = framework.waits.iter().filter(|(role, _)| framework.wants(role));
-    let expired = waits.map(|(_, wait)| wait.expired_holds).max()?;
-    if expired < EXPIRED_HOLDS_MIN || !row.is_present() {
-        return None;
-    }
-
-    let kind = if framework.is_built_in() { "stack" } else { "framework" };
-    let found = problem(
-        Code::HoldsExpiring,
-        format!("The hold for the {kind} {} has expired {expired} times", row.name),
-        "Long tasks are in its way, and each hold leaves resources idle",
-        "`mesarch queue` shows what it needs. Ask for less, add an agent, or make the long tasks preemptible",
-    );
-    Some(about(found, Kind::Framework, [&framework.id], None))
 }
 
 fn has_run(row: &TaskRow) -> bool {

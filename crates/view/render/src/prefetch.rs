@@ -103,6 +103,7 @@ mod tests {
             acknowledged: None,
             is_ack_unconfirmed: false,
             oom_events: Vec::new(),
+            launched_at: None,
             kill: None,
             preemption: None,
         }

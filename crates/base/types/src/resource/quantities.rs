@@ -105,6 +105,16 @@ impl Quantities {
         }
     }
 
+    /// The larger amount for each name that either has.
+    pub fn max(&self, other: &Self) -> Self {
+        self.saturating_add(&other.saturating_sub(self))
+    }
+
+    /// The amounts that are not zero.
+    pub fn without_zeros(&self) -> Self {
+        Self::from_sorted(self.iter().filter(|(_, amount)| !amount.is_zero()))
+    }
+
     /// The smaller amount for each name that both have.
     pub fn min(&self, other: &Self) -> Self {
         let both = self.iter().filter_map(|(name, amount)| Some((name, amount.min(other.get_exact(name)?))));

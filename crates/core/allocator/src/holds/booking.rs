@@ -1,97 +1,103 @@
 //! Offers the holds that fit, and lets the others count as used for the rest of a plan.
 
-use mesarch_types::{DemandKind, FrameworkId, Millis, Quantities, Resources, Role};
+use mesarch_fault_injection::{Fault, on};
+use mesarch_types::{DemandKind, FrameworkId, Quantities, Resources, Role};
 
-use super::{excess, fits, take_up_to, usable};
+use super::{
+    ClaimKey, excess, fits_on,
+    room::{fixed_ports, take_up_to, usable},
+};
 use crate::{
-    allocation_cycle::{AgentRemainder, AllocationCycle},
+    allocation_cycle::AllocationCycle,
     allocator::Allocator,
+    eligibility::sum_of,
     index::{AgentIx, ClientIx},
     quota::{QuotaBounds, counts},
     resource_kinds::{Amount, FreeResources},
 };
 
-/// Maximum number of agents besides its own that a hold tries in one plan. The later stages offer the rest.
-const OTHER_AGENTS_MAX: usize = 1024;
-
 /// The amounts that one hold adds to the accounting.
 #[derive(Debug)]
 pub(crate) struct HoldBooking {
     client: ClientIx,
+    /// The free resources that it takes on each agent.
+    room: Vec<(AgentIx, Resources)>,
     /// The whole hold, which counts in shares.
     share: Vec<Amount>,
-    /// The unreserved part that is free already, or the whole demand of a replacement without a hold. It uses
-    /// quota, and is no headroom for guarantees.
+    /// The unreserved part that is free already. It uses quota, and is no headroom for guarantees.
     gathered: Vec<Amount>,
     /// The part that others still use. It only uses quota.
     missing: Vec<Amount>,
+    /// The part whose quota the slots own anyway.
+    granted: Vec<Amount>,
 }
 
 impl Allocator {
-    /// Offers or books each hold. Only the holds that come before a hold count against it.
-    pub(crate) fn serve_holds(&mut self, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
-        let (mut replacements, others): (Vec<ClientIx>, Vec<ClientIx>) = self
-            .owners_in_order()
-            .into_iter()
-            .partition(|client| self.holds.waiting[client].demand.kind == DemandKind::Replacement);
-        replacements.extend(self.replacements_in_line());
+    /// Runs the stages that precede those that go from agent to agent. Returns the bookings of the holds that
+    /// still wait.
+    pub(crate) fn serve_claims(&mut self, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
+        self.serve_owed_slots(cycle);
+        let of_owed_slots: Vec<_> =
+            self.holds_in_order().into_iter().filter(|key| key.id.kind.is_owed()).collect();
+        let mut bookings = self.book_all(&of_owed_slots);
+        self.withhold_arrivals();
 
-        let mut bookings = self.offer_or_book(replacements, cycle);
-        self.book_lost_quota(1);
-        bookings.extend(self.offer_or_book(others, cycle));
+        self.pass_holds(DemandKind::Service, cycle);
+
+        // Only the holds that come before a hold count against it.
+        let mut of_new_work = Vec::new();
+        for key in self.new_work_in_order() {
+            if cycle.plans.len() >= cycle.offers_max || !self.offer_hold(&key, cycle) {
+                of_new_work.push(self.book_hold(&key));
+            }
+        }
+        self.refresh_order();
+        self.serve_gangs(cycle);
+
+        if !self.holds.passing.is_empty() && !of_new_work.is_empty() {
+            self.unbook_all(of_new_work);
+            self.pass_holds(DemandKind::Job, cycle);
+            of_new_work = self.book_all(&self.new_work_in_order());
+        }
+        bookings.append(&mut of_new_work);
         bookings
     }
 
-    /// The replacements in roles with quota that wait for their turn to get a hold.
-    ///
-    /// A lost agent can free the quota of several services, but a role has one hold at a time. The other
-    /// replacements are therefore served like holds without a place, so that no waiting task takes their
-    /// quota.
-    fn replacements_in_line(&self) -> Vec<ClientIx> {
-        if self.quotas.is_empty() {
-            return Vec::new();
-        }
-
-        let mut replacements = Vec::new();
-        for (client, waiting) in self.holds.without_hold() {
-            let has_quota = self.clients.get(client).quota.is_some();
-            if waiting.demand.kind == DemandKind::Replacement && has_quota && !waiting.is_paused(self.now) {
-                replacements.push(client);
-            }
-        }
-        replacements
+    /// The holds of new work that wait for an offer, in order.
+    pub(super) fn new_work_in_order(&self) -> Vec<ClaimKey> {
+        self.holds_in_order().into_iter().filter(|key| !key.id.kind.is_owed()).collect()
     }
 
-    fn offer_or_book(&mut self, clients: Vec<ClientIx>, cycle: &mut AllocationCycle) -> Vec<HoldBooking> {
-        let mut bookings = Vec::new();
-        for client in clients {
-            if cycle.plans.len() >= cycle.offers_max || !self.offer_hold(client, cycle) {
-                bookings.push(self.book_hold(client));
-            }
-        }
-        bookings
-    }
-
-    /// Books the holds of all frameworks but `except`.
+    /// Books the holds of all frameworks but `except`, outside of a plan.
     pub(crate) fn book_holds(&mut self, except: &FrameworkId) -> Vec<HoldBooking> {
         let except = self.clients.framework(except);
-        let mut bookings = Vec::new();
-        for client in self.owners_in_order().into_iter().chain(self.replacements_in_line()) {
-            if Some(self.clients.get(client).framework) != except {
-                bookings.push(self.book_hold(client));
-            }
-        }
-        self.book_lost_quota(1);
+        let mut keys = self.holds_in_order();
+        keys.retain(|key| Some(self.clients.get(key.client).framework) != except);
+        self.book_all(&keys)
+    }
+
+    pub(super) fn book_all(&mut self, keys: &[ClaimKey]) -> Vec<HoldBooking> {
+        let bookings = keys.iter().map(|key| self.book_hold(key)).collect();
+        self.refresh_order();
         bookings
     }
 
-    pub(crate) fn unbook_holds(&mut self, bookings: &[HoldBooking]) {
-        self.book_lost_quota(-1);
+    /// Ends the last bookings of a plan or a query.
+    pub(crate) fn unbook_holds(&mut self, bookings: Vec<HoldBooking>) {
+        self.unbook_all(bookings);
+        self.holds.gathered.clear();
+    }
+
+    pub(super) fn unbook_all(&mut self, bookings: Vec<HoldBooking>) {
         for booking in bookings {
             self.tree.subtract_held(self.clients.get(booking.client).leaf, &booking.share);
-            self.book_hold_in_quota(booking, -1);
+            self.book_hold_in_quota(&booking, -1);
+            for (agent_ix, room) in &booking.room {
+                let gathered = self.holds.gathered.entry(*agent_ix).or_default();
+                *gathered = gathered.saturating_sub(room);
+            }
         }
-        self.holds.gathered.clear();
+        self.refresh_order();
     }
 
     /// Removes what the booked holds have gathered from the free resources of an agent.
@@ -109,78 +115,75 @@ impl Allocator {
         }
     }
 
-    /// The known agents of a client's hold, once for each task.
-    pub(super) fn places_of(&self, client: ClientIx) -> Vec<AgentIx> {
-        let places = self.holds.waiting[&client].wait.hold.iter().flat_map(|hold| &hold.places);
-        places.filter_map(|agent| self.agents.find(agent)).collect()
-    }
-
-    /// Plans the offers for a hold. Returns false if its demand does not fit.
-    fn offer_hold(&mut self, client: ClientIx, cycle: &mut AllocationCycle) -> bool {
-        if self.holds.waiting[&client].demand.tasks > 1 {
-            return self.offer_gang(client, cycle);
+    /// Plans the offers for the hold of new work. Returns false if its demand does not fit.
+    fn offer_hold(&mut self, key: &ClaimKey, cycle: &mut AllocationCycle) -> bool {
+        if self.holds.claims[key].demand.is_gang() {
+            return self.offer_gang(key.client, None, cycle);
         }
 
         // Another agent may have room sooner. In the later stages, the hold would count against its owner.
-        let mut agents = self.places_of(client);
-        agents.extend(self.agents.dirty.ones().take(OTHER_AGENTS_MAX).map(AgentIx));
-        for agent_ix in agents {
-            if let Some((mut remainder, resources)) = self.offer_for_demand(client, agent_ix, cycle.now) {
-                *self.holds.gathered.entry(agent_ix).or_default() += &resources;
-                self.give(&mut remainder, client, resources, cycle);
+        for agent_ix in self.agents_to_try(key) {
+            if let Some(resources) = self.offer_for_demand(key, agent_ix) {
+                self.offer_exactly(key.client, agent_ix, resources, cycle);
                 return true;
             }
         }
         false
     }
 
-    fn offer_for_demand(
-        &mut self,
-        client: ClientIx,
-        agent_ix: AgentIx,
-        now: Millis,
-    ) -> Option<(AgentRemainder, Resources)> {
-        let demand = &self.holds.waiting[&client].demand;
+    /// Returns all that the client of a claim may get of an agent, if that meets the demand.
+    fn offer_for_demand(&mut self, key: &ClaimKey, agent_ix: AgentIx) -> Option<Resources> {
+        let demand = &self.holds.claims[key].demand;
         let agent = &mut self.agents.slots[agent_ix];
         let free = agent.free(&mut self.kinds, &self.config.min_allocatable);
-        if !fits(&demand.size, &free.resources) || !demand.allows(&agent.id) {
+        if !fits_on(demand, agent.total(), &free.resources) || !demand.allows(&agent.id) {
             return None;
         }
 
         // `remainder` resets the agent's marks, so the later stages must visit the agent too.
         self.agents.dirty.set(agent_ix.0);
         let remainder = self.remainder(agent_ix)?;
-        let offer = self.eligibility(agent_ix, now).in_any_stage(client, &remainder.free_resources).ok()?;
-        let size = &self.holds.waiting[&client].demand.size;
-        if fits(size, &offer.resources) { Some((remainder, offer.resources)) } else { None }
+        let eligibility = self.eligibility(agent_ix, self.now);
+        let offer = eligibility.in_any_stage(key.client, &remainder.free_resources).ok()?.resources;
+        if fits_on(&self.holds.claims[key].demand, eligibility.agent.total(), &offer) {
+            Some(offer)
+        } else {
+            None
+        }
     }
 
-    fn book_hold(&mut self, client: ClientIx) -> HoldBooking {
-        let size = self.holds.waiting[&client].demand.size.clone();
-        let mut booking =
-            HoldBooking { client, share: Vec::new(), gathered: Vec::new(), missing: Vec::new() };
-        if !self.holds.owners.has(client.0) {
-            booking.gathered =
-                size.iter().map(|(name, amount)| (self.kinds.number(name), amount.0)).collect();
-            // No event marks the end of this booking, so the next interval plans again.
-            self.quotas.loosened = true;
-        }
+    fn book_hold(&mut self, key: &ClaimKey) -> HoldBooking {
+        let client = key.client;
+        let claim = &self.holds.claims[key];
+        let mut booking = HoldBooking {
+            client,
+            room: Vec::new(),
+            share: Vec::new(),
+            gathered: Vec::new(),
+            missing: Vec::new(),
+            granted: Vec::new(),
+        };
 
-        let may_gather = self.may_gather(client);
-        for agent_ix in self.places_of(client) {
-            let mut gathered = take_up_to(&size, &self.free_for(&self.clients.get(client).role, agent_ix));
+        let may_gather = self.may_gather(key);
+        for agent_ix in self.places_of(key).into_iter().take(claim.open_tasks()) {
+            let free = self.free_for(&self.clients.get(client).role, agent_ix);
+            let mut gathered = &take_up_to(&claim.demand.size, &free) + &fixed_ports(&claim.demand, &free);
             if !may_gather {
                 // No other team could use the role's reservations.
-                gathered = gathered.filter(|resource| !counts(resource));
+                gathered = gathered.filter(|resource| resource.reserved_role().is_some());
             }
-            let gathered = self.beside_guarantees(client, gathered, &booking.gathered);
+            let gathered = self.beside_guarantees(key, gathered, &booking.gathered);
+
             self.kinds.amounts(&gathered, &mut booking.gathered, counts);
-            for (name, amount) in size.iter() {
+            for (name, amount) in claim.demand.size.iter() {
                 let kind = self.kinds.number(name);
                 booking.share.push((kind, amount.0));
                 booking.missing.push((kind, amount.saturating_sub(gathered.size_of(name)).0));
+                booking.granted.push((kind, claim.demand.granted.get(name).0));
             }
             *self.holds.gathered.entry(agent_ix).or_default() += &gathered;
+            self.holds.booked_agents.set(agent_ix.0);
+            booking.room.push((agent_ix, gathered));
         }
 
         self.tree.replace_held(self.clients.get(client).leaf, &booking.share);
@@ -188,28 +191,50 @@ impl Allocator {
         booking
     }
 
-    /// Returns false for new work that the limit of its role would not let start, even if it had the room.
+    /// Returns false for work that the limit of its role would not let start, even if it had the room.
     ///
     /// Such a hold first gathers quota. Any room would stay idle until a task of the role ends.
-    fn may_gather(&self, client: ClientIx) -> bool {
-        let demand = &self.holds.waiting[&client].demand;
-        if demand.kind == DemandKind::Replacement || self.clients.get(client).quota.is_none() {
+    fn may_gather(&self, key: &ClaimKey) -> bool {
+        let demand = &self.holds.claims[key].demand;
+        let quota = self.clients.get(key.client).quota;
+        if demand.kind.is_owed() || quota.is_none() || on(Fault::GatherBeyondLimit) {
             return true;
         }
 
         // Reservations are a part of the role's consumption already.
-        let mut needed = demand.total();
-        for agent_ix in self.places_of(client) {
-            let free = take_up_to(&demand.size, &self.free_for(&self.clients.get(client).role, agent_ix));
+        let mut needed = demand.total().saturating_sub(&demand.granted);
+        for agent_ix in self.places_of(key) {
+            let free = take_up_to(&demand.size, &self.free_for(&self.clients.get(key.client).role, agent_ix));
             needed = needed.saturating_sub(&free.filter(|resource| !counts(resource)).quantities());
         }
-        excess(&needed, &self.unused_limit(client)).is_empty()
+
+        let limit = QuotaBounds { headroom: Default::default(), ..self.quotas.room(quota) };
+        excess(&needed, &limit.target(&self.kinds).unwrap_or_default()).is_empty()
     }
 
-    /// The amounts that the limit of a client's role has left. Resources without an entry are unlimited.
-    pub(super) fn unused_limit(&self, client: ClientIx) -> Quantities {
-        let room = self.quotas.room(self.clients.get(client).quota);
-        QuotaBounds { headroom: Default::default(), ..room }.target(&self.kinds).unwrap_or_default()
+    /// The part of `free` that a hold can gather without the headroom for the guarantees of other roles. The
+    /// hold could never use that headroom. `earlier` has the amounts in the hold's other places.
+    fn beside_guarantees(&self, key: &ClaimKey, free: Resources, earlier: &[Amount]) -> Resources {
+        let mut room = QuotaBounds { limit: Default::default(), ..self.bounds_of_claim(key) };
+        for (kind, spare) in &mut room.headroom {
+            *spare = spare.saturating_sub(sum_of(earlier, *kind)).max(0);
+        }
+
+        let Some(bounds) = room.target(&self.kinds) else { return free };
+        let countable = free.filter(counts);
+        free.saturating_sub(&countable).saturating_add(&countable.shrink_to_limits(&bounds))
+    }
+
+    /// The most that a claim may get now under its limit and the guarantees of other roles. Resources without
+    /// an entry are unlimited.
+    pub(super) fn quota_of_claim(&self, key: &ClaimKey) -> Quantities {
+        self.bounds_of_claim(key).target(&self.kinds).unwrap_or_default()
+    }
+
+    fn bounds_of_claim(&self, key: &ClaimKey) -> QuotaBounds {
+        let demand = &self.holds.claims[key].demand;
+        let granted = |kind| demand.granted.get(self.kinds.name(kind)).0.saturating_mul(demand.tasks.into());
+        self.quotas.room_with_guarantee(self.clients.get(key.client).quota, granted)
     }
 
     /// Takes the quota of a hold (`sign` 1), or releases it (−1).
@@ -222,6 +247,9 @@ impl Allocator {
         let Some(quota) = quota else { return };
         for (kind, amount) in &booking.missing {
             self.quotas.consume(quota, *kind, amount.wrapping_mul(sign));
+        }
+        for (kind, amount) in &booking.granted {
+            self.quotas.keep(quota, *kind, amount.wrapping_mul(-sign));
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use mesarch_types::{FrameworkId, Millis, Quantities, Role};
 
+use super::ClaimKey;
 use crate::{allocator::Allocator, index::ClientIx};
 
 /// Number of ticks without an offer after which a client that holds nothing is starving.
@@ -31,17 +32,26 @@ impl Allocator {
     pub fn queue(&mut self, now: Millis) -> Vec<QueuedClient> {
         self.refresh_order();
         let round = self.config.round(now);
-        let mut others: Vec<ClientIx> = self.clients.wanting.ones().map(ClientIx).collect();
-        others.retain(|client| !self.holds.owners.has(client.0) && self.seems_to_wait(*client, round));
+        let mut others = self.clients.wanting.clone();
+        let mut first = Vec::new();
+        for key in self.holds_in_order() {
+            if others.has(key.client.0) {
+                others.clear(key.client.0);
+                first.push(key.client);
+            }
+        }
+
+        let mut others: Vec<ClientIx> = others.ones().map(ClientIx).collect();
+        others.retain(|client| self.seems_to_wait(*client, round));
         others.sort_by(|left, right| self.compare_clients(*left, *right));
 
         let mut queue = Vec::new();
-        for client in self.owners_in_order().into_iter().chain(others) {
+        for client in first.into_iter().chain(others) {
             let (framework, role) = self.names_of(client);
-            let since = match self.holds.waiting.get(&client) {
-                Some(waiting) => waiting.wait.since,
-                None => self.config.tick(self.clients.get(client).unserved_since.min(round)),
-            };
+            let claims = self.holds.claims.range(ClaimKey::range_of(client));
+            let since = claims.map(|(_, claim)| claim.since).min();
+            let since =
+                since.unwrap_or_else(|| self.config.tick(self.clients.get(client).unserved_since.min(round)));
             queue.push(QueuedClient { framework, role, since, is_starving: self.is_starving(client, round) });
         }
         queue

@@ -1,64 +1,116 @@
-//! Ends the holds that lead nowhere, and grants holds to clients that wait only because of their size.
+//! Ends the holds whose agents are no longer suitable, and grants holds to claims that wait only because of
+//! their size.
+//!
+//! The longer a claim has waited, the longer it may keep room idle. Its *patience* is half of its wait, and at
+//! least a minute. Agents are *suitable* if room and quota would allow the claim once all tasks with at most
+//! that remaining time have ended. A hold has no other expiry.
 
-use std::{cmp::Ordering, collections::BTreeMap};
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+};
 
+use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{AgentId, Demand, DemandKind, Hold, HoldPrecedence, Millis, Quantities, Resources};
 
-use super::{Workload, excess, fits};
+use super::{
+    ClaimKey, Workload,
+    choice::{Candidate, Places},
+    excess,
+    forecast::Forecast,
+    room::fits,
+};
 use crate::{
     allocator::Allocator,
+    eligibility::Refusal,
+    filter::blocked_until,
     hash::mix,
-    index::{AgentIx, ClientIx},
+    index::{AgentIx, ClientIx, QuotaIx},
+    quota::{Amounts, counts},
     role_tree::{AgentRanking, RankContext},
 };
 
-/// Wait after which a client can get a hold. A hold also has at least this long to gain something.
+/// Wait after which new work can get a hold. An unanswered offer ends a hold after the same time.
 const HOLD_AFTER: Millis = Millis::from_secs(10);
+/// The least time for which a hold waits for a task.
+const PATIENCE_MIN: Millis = Millis::from_secs(60);
 const REVIEW_INTERVAL: Millis = Millis::from_secs(1);
-/// Delay after a search that has not led to a hold.
+/// Delay after a search that has not led to a complete hold.
 const SEARCH_INTERVAL: Millis = Millis::from_secs(5);
-/// Bounds for the number of searches in one review. Between them, the searches together visit about
-/// [`VISITS_PER_REVIEW`] agents. Further applicants take turns in later reviews.
-const SEARCHES_MIN: usize = 2;
+/// Maximum number of agents that one search compares. With more, each search takes another sample.
+const SEARCH_AGENTS_MAX: usize = 512;
+/// Maximum number of searches in one review.
 const SEARCHES_MAX: usize = 32;
-const VISITS_PER_REVIEW: usize = 4096;
+/// Number of agents after which the checks of a review end, and likewise its searches. The remaining claims
+/// take their turns in later reviews.
+const VISITS_PER_REVIEW: usize = 2048;
 
-/// A client that has waited long enough for a hold.
+/// A claim that has waited long enough for a hold.
 struct Applicant {
-    client: ClientIx,
+    key: ClaimKey,
     precedence: HoldPrecedence,
-    /// True if the client gets a hold only if enough lies unused in pieces.
+    /// True if the claim gets a hold only if enough lies unused in pieces.
     needs_pieces: bool,
     next_search: Millis,
+}
+
+/// The quota that some work frees when it ends.
+struct Release {
+    after: Millis,
+    quota: Option<QuotaIx>,
+    is_offerable: bool,
+    amounts: Amounts,
+}
+
+/// The facts that one review has read.
+struct Review<'a> {
+    workload: &'a dyn Workload,
+    forecasts: BTreeMap<AgentIx, Forecast>,
+    /// The releases of the roles with a quota, and under `None` those of all roles.
+    releases: BTreeMap<Option<QuotaIx>, Vec<Release>>,
 }
 
 impl Allocator {
     /// The time at which [`Allocator::review_holds`] has work. It may be in the past.
     pub fn next_hold_review(&self) -> Option<Millis> {
-        if self.holds.waiting.is_empty() { None } else { Some(self.holds.next_review) }
+        if self.holds.claims.is_empty() {
+            None
+        } else if self.holds.needs_update {
+            Some(self.now)
+        } else {
+            Some(self.holds.next_review)
+        }
     }
 
     /// Ends and grants holds, if a review is due. No plan may be in flight: its offers would look unused.
-    pub fn review_holds(&mut self, now: Millis, workload: &impl Workload) {
-        if self.next_hold_review().is_none_or(|due| due > now) {
+    pub fn review_holds(&mut self, now: Millis, workload: &dyn Workload) {
+        self.now = self.now.max(now);
+        if self.next_hold_review().is_none_or(|due| due > self.now) {
             return;
         }
-        self.holds.next_review = now.saturating_add(REVIEW_INTERVAL);
-        self.now = self.now.max(now);
+        self.holds.needs_update = false;
         self.refresh_order();
 
-        self.mark_overtaken();
-        self.record_long_waits();
-
-        // A hold whose offer gets no answer expires too, because it bars other holds of its top-level role.
-        let owners: Vec<ClientIx> = self.holds.all().map(|(client, _)| client).collect();
-        for client in owners {
-            self.review_hold(client);
+        // Between the regular reviews, only owed slots and the holds on changed agents are looked at.
+        let is_regular = self.holds.next_review <= self.now;
+        if is_regular {
+            self.holds.next_review = self.now.saturating_add(REVIEW_INTERVAL);
+            self.mark_overtaken();
+            self.record_long_waits();
+            self.forget_served_teams();
         }
-        self.recheck_one_hold(workload);
 
-        for applicant in self.applicants() {
-            self.try_grant(&applicant, workload);
+        let mut review = Review { workload, forecasts: BTreeMap::new(), releases: BTreeMap::new() };
+        for key in self.holds_to_check(is_regular) {
+            self.check_hold(&key, &mut review);
+        }
+        for applicant in self.applicants(is_regular) {
+            self.try_grant(&applicant, &mut review);
+        }
+
+        // The expected starts and the order have changed, so more claims may pass a hold.
+        if is_regular && !self.holds.passing.is_empty() && !self.holds.held.is_empty() {
+            self.revisit_booked_agents();
         }
     }
 
@@ -72,137 +124,193 @@ impl Allocator {
         self.tree.compare(self.clients.get(left).leaf, self.clients.get(right).leaf, &ranking)
     }
 
-    /// Marks the clients that a smaller task has overtaken. A task that is as large has not won by its size:
-    /// its own launch may have moved its client back in the order.
+    /// Marks the claims that a smaller task has overtaken. A task that is as large has not won by its size:
+    /// its own launch may have moved its client back in the order. Any task can take a fixed port.
     fn mark_overtaken(&mut self) {
         let launches = std::mem::take(&mut self.holds.launches);
+        if launches.is_empty() {
+            return;
+        }
+
         let mut overtaken = Vec::new();
-        for (client, waiting) in self.holds.waiting.iter().filter(|(_, waiting)| !waiting.is_overtaken) {
-            let total = waiting.demand.total();
-            let mut smaller = launches.iter().filter(|(_, size)| !size.contains(&total));
+        for (key, claim) in self.holds.claims.iter().filter(|(_, claim)| !claim.is_overtaken) {
+            let total = claim.demand.total();
+            let mut smaller =
+                launches.iter().filter(|(_, size)| !size.contains(&total) || !claim.demand.ports.is_empty());
             // A stack can overtake its own slot.
-            if smaller.any(|(other, _)| self.compare_clients(*client, *other).is_le()) {
-                overtaken.push(*client);
+            if smaller.any(|(other, _)| self.compare_clients(key.client, *other).is_le()) {
+                overtaken.push(key.clone());
             }
         }
 
-        for client in overtaken {
-            if let Some(waiting) = self.holds.waiting.get_mut(&client) {
-                waiting.is_overtaken = true;
-                waiting.next_search = Millis::ZERO;
+        for key in overtaken {
+            if let Some(claim) = self.holds.claims.get_mut(&key) {
+                claim.is_overtaken = true;
+                claim.next_search = Millis::ZERO;
             }
         }
     }
 
-    /// Lets long waits survive a failover. Short ones are not worth a log entry.
+    /// Lets long waits survive a failover.
     fn record_long_waits(&mut self) {
-        let unrecorded = self.holds.without_hold().filter(|(_, waiting)| !waiting.is_recorded);
-        let long =
-            unrecorded.filter(|(_, waiting)| self.now.saturating_sub(waiting.wait.since) >= HOLD_AFTER);
-        let clients: Vec<ClientIx> = long.map(|(client, _)| client).collect();
-        for client in clients {
-            self.record_wait(client);
+        let unrecorded =
+            self.holds.claims.iter().filter(|(_, claim)| !claim.is_recorded && claim.open_tasks() > 0);
+        let long = unrecorded.filter(|(_, claim)| self.now.saturating_sub(claim.since) >= HOLD_AFTER);
+        let keys: Vec<ClaimKey> = long.map(|(key, _)| key.clone()).collect();
+        for key in keys {
+            self.record_wait(&key);
         }
     }
 
-    /// Ends a hold that has lost an agent, or has gained nothing while the wait doubled.
-    fn review_hold(&mut self, client: ClientIx) {
-        let now = self.now;
-        let demand = &self.holds.waiting[&client].demand;
-        let mut places = self.places_of(client);
-        places.retain(|agent_ix| self.can_take(client, demand, *agent_ix));
-        if places.len() != demand.tasks as usize {
-            self.set_hold(client, None);
-            return;
-        }
-
-        let missing = self.missing(client, &places);
-        let Some(waiting) = self.holds.waiting.get_mut(&client) else { return };
-        let wait = &mut waiting.wait;
-        let Some(hold) = &mut wait.hold else { return };
-        if !missing.contains(&hold.missing) {
-            hold.missing = Quantities::min(&missing, &hold.missing);
-            hold.gained_at = now;
-            self.record_wait(client);
-            return;
-        }
-
-        let timeout = hold.gained_at.saturating_sub(wait.since).max(HOLD_AFTER);
-        if now >= hold.gained_at.saturating_add(timeout) {
-            wait.expired_holds = wait.expired_holds.saturating_add(1);
-            wait.no_hold_before = now.saturating_add(timeout);
-            self.set_hold(client, None);
-        }
+    /// Drops the times that are older than all waits.
+    fn forget_served_teams(&mut self) {
+        let oldest = self.holds.claims.values().map(|claim| claim.since).min().unwrap_or(Millis::FOREVER);
+        self.holds.served_at.retain(|_, at| *at > oldest);
     }
 
-    /// Ends a hold that the quotas no longer allow, for example after the loss of another agent. The check
-    /// sums up all services, so the holds take turns.
-    fn recheck_one_hold(&mut self, workload: &impl Workload) {
-        let owners = self.owners_in_order().into_iter();
-        let Some(client) = owners.min_by_key(|client| self.holds.waiting[client].next_search) else { return };
-        if let Some(waiting) = self.holds.waiting.get_mut(&client) {
-            waiting.next_search = self.now;
+    /// The longest remaining time of a task for which a claim waits. A team's jobs do not inherit the wait
+    /// behind an earlier one, because a long queue would otherwise keep room idle all the time.
+    fn patience(&self, key: &ClaimKey) -> Millis {
+        if on(Fault::EndlessPatience) {
+            return Millis(Millis::FOREVER.0 - 1);
         }
 
-        if !self.quota_allows_hold(client, workload) {
-            self.set_hold(client, None);
+        let mut since = self.holds.claims[key].since;
+        if key.id.kind == DemandKind::Job
+            && let Some(served_at) = self.holds.served_at.get(self.team_of(key.client))
+        {
+            since = since.max(*served_at);
         }
+        Millis(self.now.saturating_sub(since).0 / 2).max(PATIENCE_MIN)
     }
 
-    /// The sum of the room that a client lacks in these places, and of the quota that it lacks.
-    fn missing(&self, client: ClientIx, places: &[AgentIx]) -> Quantities {
-        let entry = self.clients.get(client);
-        let demand = &self.holds.waiting[&client].demand;
-        let mut missing = excess(&demand.total(), &self.unused_limit(client));
+    // Existing holds.
 
-        let mut rooms = BTreeMap::new();
-        for &agent_ix in places {
-            let room =
-                rooms.entry(agent_ix).or_insert_with(|| self.free_for(&entry.role, agent_ix).quantities());
-            missing = missing.saturating_add(&demand.size.saturating_sub(room));
-            *room = room.saturating_sub(&demand.size);
-        }
-        missing
-    }
+    fn holds_to_check(&self, is_regular: bool) -> Vec<ClaimKey> {
+        let has_changed = |key: &ClaimKey| {
+            !key.id.kind.is_owed()
+                && self.places_of(key).iter().any(|agent_ix| self.agents.dirty.has(agent_ix.0))
+        };
+        let mut keys: Vec<_> = self.holds.held.iter().filter(|key| is_regular || has_changed(key)).collect();
+        keys.sort_by_key(|key| self.holds.claims[key].checked_at);
 
-    /// The clients for which this review searches agents, in order.
-    fn applicants(&self) -> Vec<Applicant> {
-        let mut applicants = Vec::new();
-        for (client, waiting) in self.holds.without_hold() {
-            let precedence = self.precedence(client, &waiting.demand);
-            let has_waited = precedence == HoldPrecedence::Replacement
-                || self.now.saturating_sub(waiting.wait.since) >= HOLD_AFTER;
-            let is_paused = waiting.is_paused(self.now);
-            let hoards = self.clients.hoarding.has(client.0);
-            if has_waited && !is_paused && !hoards && self.is_first_in_team(client, precedence) {
-                let takes_over = self.hold_of_team(&self.clients.get(client).role).is_some();
-                let needs_pieces =
-                    precedence == HoldPrecedence::Ordinary && !waiting.is_overtaken && !takes_over;
-                applicants.push(Applicant {
-                    client,
-                    precedence,
-                    needs_pieces,
-                    next_search: waiting.next_search,
-                });
+        let mut visits = 0;
+        let mut due = Vec::new();
+        for key in keys {
+            if visits < VISITS_PER_REVIEW {
+                visits += self.holds.claims[key].places().len();
+                due.push(key.clone());
             }
         }
+        due
+    }
+
+    fn check_hold(&mut self, key: &ClaimKey, review: &mut Review<'_>) {
+        let claim = &self.holds.claims[key];
+        if claim.open_tasks() == 0 {
+            // The offer may never expire, and the hold bars those of its team.
+            if self.now >= claim.offered_at.saturating_add(HOLD_AFTER) {
+                self.set_hold(key, None);
+            }
+            return;
+        }
+
+        let precedence = claim.hold.as_ref().map_or(HoldPrecedence::Ordinary, |hold| hold.precedence);
+        let bounds = self.quota_within_patience(key, review);
+        let places = self.suitable_places(key, &bounds, review);
+        self.put_places(key, precedence, places);
+    }
+
+    /// The places of a claim's hold that are still suitable.
+    fn suitable_places(&self, key: &ClaimKey, bounds: &Quantities, review: &mut Review<'_>) -> Places {
+        let mut counts = BTreeMap::<AgentIx, usize>::new();
+        for agent_ix in self.places_of(key) {
+            *counts.entry(agent_ix).or_default() += 1;
+        }
+
+        let mut candidates = Vec::new();
+        for (agent_ix, count) in counts.into_iter().filter(|(agent_ix, _)| self.can_take(key, *agent_ix)) {
+            candidates.extend(self.candidates_on(key, agent_ix, None, review).into_iter().take(count));
+        }
+
+        let mut places = Places::default();
+        places.extend(candidates, self.holds.claims[key].demand.tasks as usize, bounds);
+        places
+    }
+
+    /// Lets a hold begin, go on or end. New work needs places for all its tasks.
+    fn put_places(&mut self, key: &ClaimKey, precedence: HoldPrecedence, mut places: Places) {
+        let now = self.now;
+        let Some(claim) = self.holds.claims.get_mut(key) else { return };
+        claim.checked_at = now;
+        claim.expected_start = now.saturating_add(places.after);
+
+        let least = if key.id.kind.is_owed() { 1 } else { claim.demand.tasks as usize };
+        places.agents.sort();
+        let since = claim.hold.as_ref().map_or(now, |hold| hold.since);
+        let hold = if places.agents.len() >= least {
+            Some(Hold { precedence, places: places.agents, since })
+        } else {
+            None
+        };
+        if hold != claim.hold {
+            self.set_hold(key, hold);
+        }
+    }
+
+    // New holds.
+
+    /// The claims for which this review searches agents, in order.
+    fn applicants(&self, is_regular: bool) -> Vec<Applicant> {
+        let mut applicants: Vec<_> = if is_regular {
+            self.holds.claims.keys().filter_map(|key| self.applicant(key)).collect()
+        } else {
+            self.holds.owed.iter().filter_map(|key| self.applicant(key)).collect()
+        };
 
         let in_order = |left: &Applicant, right: &Applicant| {
             left.precedence
                 .cmp(&right.precedence)
-                .then_with(|| self.compare_clients(left.client, right.client))
+                .then_with(|| self.compare_clients(left.key.client, right.key.client))
         };
         let turn = |applicant: &Applicant| (applicant.next_search, applicant.needs_pieces);
-        let searches = VISITS_PER_REVIEW / self.agents.slots.count().max(1);
         applicants.sort_by(|left, right| turn(left).cmp(&turn(right)).then_with(|| in_order(left, right)));
-        applicants.truncate(searches.clamp(SEARCHES_MIN, SEARCHES_MAX));
-        applicants.sort_by(in_order);
-        applicants
+
+        let mut visits = 0;
+        let mut due = Vec::new();
+        for applicant in applicants.into_iter().take(SEARCHES_MAX) {
+            let named = self.holds.claims[&applicant.key].demand.agents.as_ref();
+            if visits < VISITS_PER_REVIEW {
+                visits += named.map_or(self.agents.slots.count(), BTreeSet::len);
+                due.push(applicant);
+            }
+        }
+        due.sort_by(in_order);
+        due
+    }
+
+    fn applicant(&self, key: &ClaimKey) -> Option<Applicant> {
+        let claim = &self.holds.claims[key];
+        let has_waited = key.id.kind.is_owed() || self.now.saturating_sub(claim.since) >= HOLD_AFTER;
+        let may_search = has_waited && self.lacks_places(key) && !self.clients.hoarding.has(key.client.0);
+        if !may_search || !self.team_may_hold(key) {
+            return None;
+        }
+
+        let precedence = self.precedence(key.client, &claim.demand);
+        let needs_pieces = precedence == HoldPrecedence::Ordinary && !claim.is_overtaken;
+        Some(Applicant { key: key.clone(), precedence, needs_pieces, next_search: claim.next_search })
+    }
+
+    /// Returns true if some tasks of a claim have neither an offer nor a place, and a search is due.
+    pub(super) fn lacks_places(&self, key: &ClaimKey) -> bool {
+        let claim = &self.holds.claims[key];
+        claim.places().len() < claim.open_tasks() && claim.next_search <= self.now && !on(Fault::NoHolds)
     }
 
     fn precedence(&self, client: ClientIx, demand: &Demand) -> HoldPrecedence {
-        if demand.kind == DemandKind::Replacement {
-            HoldPrecedence::Replacement
+        if demand.kind.is_owed() {
+            HoldPrecedence::Owed
         } else if self.guarantee_covers(client, demand) {
             HoldPrecedence::Guarantee
         } else {
@@ -223,62 +331,194 @@ impl Allocator {
             && total.iter().all(|(name, amount)| !is_named(name) || amount <= unused.get(name))
     }
 
-    /// Returns true if the client's top-level role has no hold, or one that must yield.
-    ///
-    /// A guarantee gives no precedence within the role. The room that a hold gathers looks like unused
-    /// guarantee, so each small task would take the hold over.
-    fn is_first_in_team(&self, client: ClientIx, precedence: HoldPrecedence) -> bool {
-        let Some((owner, hold)) = self.hold_of_team(&self.clients.get(client).role) else { return true };
-        let is_more_urgent = precedence == HoldPrecedence::Replacement && hold.precedence != precedence;
-        is_more_urgent || self.yields_to(owner, client)
-    }
-
-    /// Returns true for a waiting job and a waiting service of one role. A job's hold can last for hours, and
-    /// must not keep its team from deploying.
-    fn yields_to(&self, job: ClientIx, service: ClientIx) -> bool {
-        self.clients.get(job).role == self.clients.get(service).role
-            && self.holds.waiting[&job].demand.kind == DemandKind::Job
-            && self.holds.waiting[&service].demand.kind != DemandKind::Job
-    }
-
-    fn try_grant(&mut self, applicant: &Applicant, workload: &impl Workload) {
-        let Applicant { client, precedence, .. } = *applicant;
-        let now = self.now;
-        if !self.is_first_in_team(client, precedence) {
+    fn try_grant(&mut self, applicant: &Applicant, review: &mut Review<'_>) {
+        let key = &applicant.key;
+        if !self.team_may_hold(key) {
             return;
         }
 
-        let agents = self.agents_to_search(client);
-        let is_entitled = !applicant.needs_pieces || self.lies_unused_in_pieces(client, &agents);
-        let places = if is_entitled { self.choose_places(client, &agents, workload) } else { None };
-        let Some(places) = places else {
-            if let Some(waiting) = self.holds.waiting.get_mut(&client) {
-                waiting.next_search = now.saturating_add(SEARCH_INTERVAL);
-            }
-            return;
+        let agents = self.agents_to_search(key);
+        if !applicant.needs_pieces || self.lies_unused_in_pieces(key, &agents) {
+            let places = self.choose_places(key, &agents, review);
+            self.put_places(key, applicant.precedence, places);
+        }
+
+        if let Some(claim) = self.holds.claims.get_mut(key)
+            && claim.places().len() < claim.open_tasks()
+        {
+            claim.next_search = self.now.saturating_add(SEARCH_INTERVAL);
+        }
+    }
+
+    fn agents_to_search(&self, key: &ClaimKey) -> Vec<AgentIx> {
+        let mut agents = if self.holds.claims[key].demand.agents.is_some() {
+            self.named_agents(key)
+        } else {
+            self.agents.slots.iter().map(|(agent_ix, _)| agent_ix).collect()
         };
 
-        if let Some((displaced, _)) = self.hold_of_team(&self.clients.get(client).role) {
-            self.set_hold(displaced, None);
-        }
-        let missing = self.missing(client, &places);
-        let places: Vec<AgentId> =
-            places.iter().map(|agent_ix| self.agents.slots[*agent_ix].id.clone()).collect();
-        self.set_hold(client, Some(Hold { precedence, places, since: now, missing, gained_at: now }));
+        let start = mix(self.now.0) as usize % agents.len().max(1);
+        agents.rotate_left(start);
+        agents.into_iter().filter(|agent_ix| self.can_take(key, *agent_ix)).take(SEARCH_AGENTS_MAX).collect()
     }
 
-    /// Returns true if the client could start now with what plans have left over, were it on one agent.
-    fn lies_unused_in_pieces(&mut self, client: ClientIx, agents: &[AgentIx]) -> bool {
-        let (framework, role) = self.names_of(client);
-        let total = self.holds.waiting[&client].demand.total();
+    /// Returns true if an agent could be offered for a task of the demand, were it empty.
+    fn can_take(&self, key: &ClaimKey, agent_ix: AgentIx) -> bool {
+        let demand = &self.holds.claims[key].demand;
+        let agent = &self.agents.slots[agent_ix];
+        if !self.is_offerable(agent_ix) || !demand.allows(&agent.id) || !fits(&demand.size, agent.total()) {
+            return false;
+        }
+
+        match self.eligibility(agent_ix, self.now).admit(key.client) {
+            Ok(_) => true,
+            // A stack narrows its constraints to its best agent for a short time.
+            Err(Refusal::Constraint) => demand.agents.is_some(),
+            Err(_) => false,
+        }
+    }
+
+    /// Keeps the suitable places of a claim, and adds places on these agents for its other tasks.
+    fn choose_places(&mut self, key: &ClaimKey, agents: &[AgentIx], review: &mut Review<'_>) -> Places {
+        let bounds = self.quota_within_patience(key, review);
+        let mut places = self.suitable_places(key, &bounds, review);
+
+        let claimed = self.claimed_by_others(key);
+        let mut candidates = Vec::new();
+        for &agent_ix in agents {
+            let id = &self.agents.slots[agent_ix].id;
+            let kept = places.agents.iter().filter(|agent| *agent == id).count();
+            candidates
+                .extend(self.candidates_on(key, agent_ix, claimed.get(id), review).into_iter().skip(kept));
+        }
+
+        places.extend(candidates, self.holds.claims[key].demand.tasks as usize, &bounds);
+        places
+    }
+
+    /// The agents of other holds, each with the amounts on which a new hold for this claim must not count.
+    ///
+    /// New work can have that room only after those holds, so a hold of its own would keep more idle for
+    /// nothing. Younger waits do not count, because a stream of them could keep an old one from any hold.
+    fn claimed_by_others(&self, key: &ClaimKey) -> BTreeMap<&AgentId, Quantities> {
+        let claim = &self.holds.claims[key];
+        let rank = (self.precedence(key.client, &claim.demand), claim.since);
+
+        let mut claimed = BTreeMap::<_, Quantities>::new();
+        for (other_key, hold) in self.holds.all().filter(|(other, _)| *other != key) {
+            let other = &self.holds.claims[other_key];
+            let is_ahead = !key.id.kind.is_owed()
+                && (hold.precedence, other.since) <= rank
+                && !self.passes_hold(key, other_key);
+            for agent in &hold.places {
+                let amounts = claimed.entry(agent).or_default();
+                if is_ahead {
+                    *amounts = amounts.saturating_add(&other.demand.size);
+                }
+            }
+        }
+        claimed
+    }
+
+    /// Returns a candidate for each task of a claim that has room on an agent within its patience. `claimed`
+    /// is `None` for an agent without other holds.
+    fn candidates_on(
+        &self,
+        key: &ClaimKey,
+        agent_ix: AgentIx,
+        claimed: Option<&Quantities>,
+        review: &mut Review<'_>,
+    ) -> Vec<Candidate> {
+        let agent = &self.agents.slots[agent_ix];
+        let forecast = review
+            .forecasts
+            .entry(agent_ix)
+            .or_insert_with(|| Forecast::new(agent.total(), review.workload.on_agent(&agent.id)));
+        let demand = &self.holds.claims[key].demand;
+        let role = &self.clients.get(key.client).role;
+        let starts = forecast.starts(demand, role, self.patience(key), &claimed.cloned().unwrap_or_default());
+
+        // A client that has declined this much does not wait because of its size.
+        let wanted = starts.into_iter().take_while(|start| {
+            blocked_until(agent, &self.clients, key.client, &start.place, self.now).is_none()
+        });
+        wanted.map(|start| Candidate { agent: agent.id.clone(), is_held: claimed.is_some(), start }).collect()
+    }
+
+    /// Returns true if a claim could start now with what plans have left over, were it on one agent.
+    fn lies_unused_in_pieces(&mut self, key: &ClaimKey, agents: &[AgentIx]) -> bool {
+        let (framework, role) = self.names_of(key.client);
+        let total = self.holds.claims[key].demand.total();
 
         let bookings = self.book_holds(&framework);
         let planned = agents.iter().filter(|agent_ix| !self.agents.dirty.has(agent_ix.0));
         let free = planned.map(|agent_ix| self.free_for(&role, *agent_ix));
         let pieces: Vec<Resources> = free.filter(|free| !fits(&total, free)).collect();
-        let bounds = self.quotas.room(self.clients.get(client).quota).target(&self.kinds).unwrap_or_default();
-        self.unbook_holds(&bookings);
+        let bounds = self.quota_of_claim(key);
+        self.unbook_holds(bookings);
 
         fits(&total, &Resources::sum(&pieces)) && excess(&total, &bounds).is_empty()
+    }
+
+    // Quota.
+
+    /// The most that a claim could get under its limit and the guarantees of other roles, once the tasks have
+    /// ended for which it waits. Resources without an entry are unlimited.
+    fn quota_within_patience(&mut self, key: &ClaimKey, review: &mut Review<'_>) -> Quantities {
+        // The lists of tasks are expensive, so they are read only if the present bounds are too low.
+        let present = self.quota_of_claim(key);
+        if excess(&self.holds.claims[key].demand.total(), &present).is_empty() {
+            return present;
+        }
+
+        let own = self.clients.get(key.client).quota;
+        let mut teams = Vec::from_iter(own.map(Some));
+        if self.quotas.has_unmet_guarantee() {
+            teams.push(None);
+        }
+        for team in &teams {
+            if !review.releases.contains_key(team) {
+                review.releases.insert(*team, self.releases_of(*team, review.workload));
+            }
+        }
+
+        let patience = self.patience(key);
+        let mut releases = Vec::new();
+        for team in &teams {
+            let is_listed_twice = |release: &Release| team.is_none() && own.is_some() && release.quota == own;
+            let listed = review.releases[team].iter();
+            releases.extend(listed.filter(|release| release.after <= patience && !is_listed_twice(release)));
+        }
+
+        self.book_releases(&releases, -1);
+        let bounds = self.quota_of_claim(key);
+        self.book_releases(&releases, 1);
+        bounds
+    }
+
+    fn releases_of(&mut self, team: Option<QuotaIx>, workload: &dyn Workload) -> Vec<Release> {
+        let name = team.map(|quota| self.quotas.get(quota).quota.role().as_str());
+        let mut releases = Vec::new();
+        for occupant in workload.of_team(name) {
+            releases.push(Release {
+                after: occupant.remaining,
+                quota: self.quotas.of_role(&occupant.role),
+                is_offerable: self
+                    .agents
+                    .find(&occupant.agent)
+                    .is_some_and(|agent_ix| self.is_offerable(agent_ix)),
+                amounts: self.kinds.amounts_of(&occupant.resources, counts).into(),
+            });
+        }
+        releases
+    }
+
+    /// Releases the quota of some work (`sign` −1), or takes it again (1).
+    fn book_releases(&mut self, releases: &[&Release], sign: i64) {
+        for release in releases {
+            for (kind, amount) in &release.amounts {
+                self.quotas.hold(release.quota, *kind, amount.wrapping_mul(sign), release.is_offerable);
+            }
+        }
     }
 }

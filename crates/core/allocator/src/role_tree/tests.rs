@@ -21,9 +21,8 @@ fn tree(clients: &[(&str, &str)]) -> (Tree, Vec<NodeIx>) {
         .map(|((role, framework), number)| {
             let role = Role::from(*role);
             let framework = FrameworkId::from(*framework);
-            tree.add_client(&role, &framework, ClientIx(number), WeightAndPriority::default(), |_| {
-                WeightAndPriority::default()
-            })
+            let parent = tree.add_parents(&role, None, |_| WeightAndPriority::default());
+            tree.add_client(parent, &framework, ClientIx(number), WeightAndPriority::default())
         })
         .collect::<Vec<_>>();
     for leaf in &leaves {
@@ -145,13 +144,8 @@ fn names_break_ties_regardless_of_insertion_order() {
     let leaves: Vec<NodeIx> = (names.iter().zip(0..))
         .map(|(name, number)| {
             let framework = FrameworkId::from(name.as_str());
-            let leaf = tree.add_client(
-                &Role::any(),
-                &framework,
-                ClientIx(number),
-                WeightAndPriority::default(),
-                |_| WeightAndPriority::default(),
-            );
+            let parent = tree.add_parents(&Role::any(), None, |_| WeightAndPriority::default());
+            let leaf = tree.add_client(parent, &framework, ClientIx(number), WeightAndPriority::default());
             tree.set_wanting(leaf, true);
             leaf
         })

@@ -271,7 +271,6 @@ impl Cluster {
             hostname: step.hostname.clone().unwrap_or_else(|| id.as_str().into()),
             attributes: step.attributes.clone(),
             total: step.resources.clone(),
-            replaced: Vec::new(),
             capabilities: step.capabilities,
             active: true,
             region: step.region.clone(),

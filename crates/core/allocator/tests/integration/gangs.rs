@@ -24,7 +24,7 @@ fn declare(world: &mut World, demand: &Demand) {
     let mut view = framework("gang", &["eng"]);
     view.is_built_in = true;
     world.allocator.set_framework(view);
-    world.allocator.set_demand(&"gang".into(), Some(demand), world.now);
+    world.allocator.set_demands(&"gang".into(), &[(Default::default(), demand.clone())].into(), world.now);
     world.plan();
 }
 

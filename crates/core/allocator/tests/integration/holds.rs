@@ -2,33 +2,42 @@
 
 use std::collections::BTreeMap;
 
-use mesarch_allocator::{Reason, Workload};
-use mesarch_types::{AgentId, Demand, DemandKind, LaunchId, Millis, Quantities, Quota, Resources, Wait};
+use mesarch_allocator::{Occupant, Reason, Workload};
+use mesarch_types::{AgentId, ClaimId, Demand, DemandKind, Millis, Quantities, Quota, Resources, Wait};
 
-use crate::world::{MANY, World, framework, r};
+use crate::world::{MANY, World, agent, framework, r};
 
-#[derive(Default)]
+/// The tasks of `stream`. Those on `young` are expected to end first.
 struct Running {
+    /// The room of services, which replaces a part of those tasks.
     services: BTreeMap<&'static str, Resources>,
-    service_quota: Quantities,
+    remaining_on_young: Millis,
+}
+
+impl Default for Running {
+    fn default() -> Self {
+        Self { services: BTreeMap::new(), remaining_on_young: Millis::from_secs(20) }
+    }
 }
 
 impl Workload for Running {
-    fn services_on(&self, agent: &AgentId) -> Resources {
-        self.services.get(agent.as_str()).cloned().unwrap_or_default()
+    fn on_agent(&self, agent: &AgentId) -> Vec<Occupant> {
+        let occupant = |resources, remaining| Occupant {
+            agent: agent.clone(),
+            role: "batch".into(),
+            resources,
+            remaining,
+        };
+        let services = self.services.get(agent.as_str()).cloned().unwrap_or_default();
+        let remaining =
+            if agent.as_str() == "young" { self.remaining_on_young } else { Millis::from_secs(50) };
+        vec![occupant(r("cpus:4").saturating_sub(&services), remaining), occupant(services, Millis::FOREVER)]
     }
 
-    fn services_of(&self, _: &str) -> Quantities {
-        self.service_quota.clone()
-    }
-
-    fn all_services(&self, includes: impl Fn(&AgentId) -> bool) -> Quantities {
-        let included = self.services.iter().filter(|(agent, _)| includes(&AgentId::from(**agent)));
-        Resources::sum(included.map(|(_, resources)| resources)).quantities()
-    }
-
-    fn tasks_on(&self, agent: &AgentId) -> Vec<(LaunchId, Resources)> {
-        vec![(LaunchId { index: u64::from(agent.as_str() == "young"), position: 0 }, r("cpus:4"))]
+    fn of_team(&self, team: Option<&str>) -> Vec<Occupant> {
+        let all = ["old", "young"].into_iter().flat_map(|agent| self.on_agent(&agent.into()));
+        all.filter(|task| task.remaining < Millis::FOREVER && team.is_none_or(|team| team == "batch"))
+            .collect()
     }
 }
 
@@ -45,6 +54,10 @@ fn q(text: &str) -> Quantities {
 
 fn job(size: &str) -> Demand {
     Demand::one_task(q(size))
+}
+
+fn owed(size: &str) -> Demand {
+    Demand { kind: DemandKind::Replacement, granted: q(size), ..job(size) }
 }
 
 impl Cluster {
@@ -70,7 +83,8 @@ impl Cluster {
         let mut view = framework(id, &[role]);
         view.min_allocatable.insert(role.into(), vec![demand.size.clone()]);
         self.world.set_framework(view);
-        self.world.allocator.set_demand(&id.into(), Some(&demand), self.world.now);
+        let claim = ClaimId { kind: demand.kind, ..ClaimId::default() };
+        self.world.allocator.set_demands(&id.into(), &[(claim, demand)].into(), self.world.now);
     }
 
     fn set_quota(&mut self, role: &str, guarantees: &str, limits: &str) {
@@ -149,10 +163,8 @@ fn a_hold_gathers_room_and_ends_with_its_offer() {
     cluster.free("young", "cpus:1");
     cluster.world.expect(&[("large", "eng", "young", "cpus:4")]);
     cluster.world.allocator.end_served_waits(&"large".into(), &"young".into(), cluster.world.now);
-    assert_eq!(
-        cluster.wait("large"),
-        Wait { size: q("cpus:4"), since: cluster.world.now, ..Wait::default() }
-    );
+    let wait = cluster.wait("large");
+    assert_eq!((wait.since, wait.hold), (cluster.world.now, None));
 }
 
 #[test]
@@ -196,29 +208,6 @@ fn a_hold_counts_in_the_limit_for_all_but_its_owner() {
     cluster.world.expect(&[]);
     cluster.free("old", "cpus:1");
     cluster.world.expect(&[("large", "batch", "old", "cpus:4")]);
-}
-
-#[test]
-fn a_hold_for_new_work_gathers_room_only_if_the_limit_of_its_role_covers_it() {
-    for (kind, limit, offered) in [
-        (DemandKind::Job, "cpus:6.9", "cpus:3"),
-        (DemandKind::Job, "cpus:7", ""),
-        (DemandKind::Replacement, "cpus:6.9", ""),
-    ] {
-        let mut cluster = Cluster::full();
-        cluster.world.add_agent("own", "cpus:3");
-        cluster.world.freed("stream", "batch", "own", "cpus:3");
-        cluster.world.used("running", "eng", "own", "cpus:3");
-        cluster.set_quota("eng", "", limit);
-        cluster.declare("large", "eng", Demand { kind, ..job("cpus:4") });
-        cluster.overtake_and_pass(10);
-        assert_eq!(cluster.places("large"), "young");
-
-        cluster.world.freed("stream", "batch", "young", "cpus:3");
-        let offers = cluster.world.allocator.plan(cluster.world.now, MANY);
-        let sum = Resources::sum(offers.iter().map(|offer| &offer.resources));
-        assert_eq!(sum.quantities(), q(offered), "{kind:?}, {limit}");
-    }
 }
 
 #[test]
@@ -312,7 +301,7 @@ fn neither_an_inactive_agent_nor_its_services_count_in_the_room_beside_guarantee
 fn a_guarantee_that_small_tasks_fill_allows_a_hold_after_the_loss_of_an_agent() {
     for (services, places) in [("cpus:0", "young"), ("cpus:1", "")] {
         let mut cluster = Cluster::full();
-        cluster.running.service_quota = q(services);
+        cluster.running.services.insert("young", r(services));
         cluster.set_quota("batch", "cpus:4", "");
         cluster.set_quota("ops", "cpus:4", "");
         cluster.world.update_agent("old", |agent| agent.active = false);
@@ -360,29 +349,6 @@ fn the_holds_of_all_roles_are_checked_in_turn() {
 }
 
 #[test]
-fn a_replacement_at_once_takes_what_another_hold_has_gathered() {
-    for role in ["eng/web", "ops"] {
-        let mut cluster = Cluster::with_hold("eng");
-        cluster.free("young", "cpus:3");
-        cluster.declare("web", role, Demand { kind: DemandKind::Replacement, ..job("cpus:3") });
-        cluster.world.expect(&[]);
-        cluster.review();
-        cluster.world.expect(&[("web", role, "young", "cpus:3")]);
-    }
-}
-
-#[test]
-fn a_replacement_that_still_waits_after_an_offer_gets_its_next_hold_at_once() {
-    let mut cluster = Cluster::full();
-    cluster.declare("web", "eng", Demand { kind: DemandKind::Replacement, ..job("cpus:3") });
-    cluster.review();
-    cluster.free("old", "cpus:3");
-    cluster.world.allocator.end_served_waits(&"web".into(), &"old".into(), cluster.world.now);
-    cluster.review();
-    assert_eq!(cluster.places("web"), "young");
-}
-
-#[test]
 fn a_small_task_that_the_guarantee_covers_does_not_take_over_a_hold() {
     let mut cluster = Cluster::with_hold("eng");
     cluster.set_quota("eng", "cpus:2", "");
@@ -394,60 +360,132 @@ fn a_small_task_that_the_guarantee_covers_does_not_take_over_a_hold() {
 }
 
 #[test]
-fn lost_quota_is_kept_for_10_seconds() {
-    let mut cluster = Cluster::full();
-    cluster.set_quota("batch", "", "cpus:8");
-    cluster.world.allocator.keep_lost_quota(vec![("batch".into(), q("cpus:2"))], cluster.world.now);
-    cluster.free("old", "cpus:3");
-    cluster.world.expect(&[("stream", "batch", "old", "cpus:1")]);
+fn a_hold_for_new_work_gathers_room_only_if_the_limit_of_its_role_covers_it() {
+    for (limit, offered) in [("cpus:6.9", "cpus:2"), ("cpus:9", "")] {
+        let mut cluster = Cluster::with_hold("batch");
+        cluster.set_quota("batch", "", limit);
+        cluster.world.add_framework("other", &["ops"]);
 
-    cluster.pass(9);
-    cluster.world.expect(&[]);
-    assert!(cluster.world.allocator.next_plan_wake(cluster.world.now).is_some());
-    cluster.pass(1);
-    cluster.world.expect(&[("stream", "batch", "old", "cpus:2")]);
-}
-
-#[test]
-fn only_the_hold_of_a_replacement_gets_lost_quota() {
-    let mut cluster = Cluster::with_hold("eng");
-    cluster.set_quota("eng", "", "cpus:4");
-    cluster.world.allocator.keep_lost_quota(vec![("eng".into(), q("cpus:4"))], cluster.world.now);
-    cluster.free("young", "cpus:4");
-    cluster.world.expect(&[("stream", "batch", "young", "cpus:4")]);
-
-    cluster.declare("web", "eng", Demand { kind: DemandKind::Replacement, ..job("cpus:4") });
-    cluster.review();
-    cluster.free("young", "cpus:4");
-    cluster.world.expect(&[("web", "eng", "young", "cpus:4")]);
-}
-
-#[test]
-fn a_replacement_that_waits_for_the_hold_of_its_role_keeps_its_quota() {
-    let mut cluster = Cluster::full();
-    cluster.set_quota("batch", "", "cpus:8");
-    for id in ["first", "second"] {
-        let agents = Some(["young".into()].into());
-        cluster.declare(id, "batch", Demand { kind: DemandKind::Replacement, agents, ..job("cpus:1") });
+        cluster.world.freed("stream", "batch", "old", "cpus:1");
+        cluster.world.plan();
+        cluster.world.freed("stream", "batch", "young", "cpus:2");
+        let offers = cluster.world.allocator.plan(cluster.world.now, MANY);
+        let sum = Resources::sum(offers.iter().map(|offer| &offer.resources));
+        assert_eq!(sum.quantities(), q(offered), "{limit}");
     }
-    cluster.review();
-    cluster.world.freed("stream", "batch", "old", "cpus:3");
-
-    let offers = cluster.world.allocator.plan(cluster.world.now, MANY);
-    let offered = Resources::sum(offers.iter().map(|offer| &offer.resources));
-    assert_eq!(offered.quantities(), q("cpus:1"));
 }
 
 #[test]
-fn a_hopeless_replacement_keeps_no_quota() {
-    let mut cluster = Cluster::full();
-    cluster.set_quota("batch", "", "cpus:8");
-    cluster.declare("web", "batch", Demand { kind: DemandKind::Replacement, ..job("cpus:5") });
-    cluster.free("old", "cpus:1");
-    cluster.world.expect(&[]);
+fn an_owed_slot_at_once_takes_what_another_hold_has_gathered_although_its_role_is_at_its_limit() {
+    for role in ["eng/web", "batch"] {
+        let mut cluster = Cluster::with_hold("eng");
+        cluster.set_quota("batch", "", "cpus:1");
+        cluster.free("young", "cpus:3");
+        cluster.declare("web", role, owed("cpus:2"));
+        cluster.world.allocate();
+        cluster.world.expect(&[("web", role, "young", "cpus:2")]);
+    }
+}
 
-    cluster.pass(2);
-    cluster.world.expect(&[("stream", "batch", "old", "cpus:1")]);
+#[test]
+fn a_hold_does_not_count_on_the_room_of_an_older_wait() {
+    for (first, places) in [("cpus:3", ""), ("cpus:2", "young")] {
+        let mut cluster = Cluster::full();
+        cluster.running.services.insert("old", r("cpus:4"));
+        cluster.declare("first", "eng", job(first));
+        cluster.pass(1);
+        cluster.declare("second", "ops", job("cpus:2"));
+        cluster.overtake_and_pass(15);
+        assert_eq!([cluster.places("first"), cluster.places("second")], ["young", places]);
+    }
+}
+
+#[test]
+fn the_holds_of_younger_waits_do_not_keep_an_older_one_from_its_hold() {
+    let mut cluster = Cluster::full();
+    cluster.running.services.insert("old", r("cpus:4"));
+    cluster.running.services.insert("young", r("cpus:1"));
+    cluster.declare("first", "eng", job("cpus:4"));
+    cluster.pass(1);
+    cluster.declare("second", "ops", job("cpus:2"));
+    cluster.overtake_and_pass(15);
+    assert_eq!([cluster.places("first"), cluster.places("second")], ["", "young"]);
+
+    cluster.running.services.remove("young");
+    cluster.pass(6);
+    assert_eq!([cluster.places("first"), cluster.places("second")], ["young", "young"]);
+}
+
+#[test]
+fn each_owed_slot_gets_a_hold_at_once() {
+    let mut cluster = Cluster::full();
+    cluster.review();
+    cluster.declare("first", "eng", Demand { tasks: 3, ..owed("cpus:3") });
+    cluster.declare("second", "eng", owed("cpus:1"));
+    cluster.world.plan();
+    cluster.review();
+    assert_eq!([cluster.places("first"), cluster.places("second")], ["old young", "young"]);
+}
+
+#[test]
+fn an_owed_slot_does_not_get_the_guarantee_of_another_role() {
+    let mut cluster = Cluster::full();
+    cluster.set_quota("ops", "cpus:2", "");
+    cluster.declare("web", "eng", owed("cpus:1"));
+    cluster.free("old", "cpus:2");
+    cluster.world.expect(&[]);
+    cluster.free("old", "cpus:1");
+    cluster.world.expect(&[("web", "eng", "old", "cpus:1")]);
+}
+
+#[test]
+fn an_agent_that_has_arrived_is_offered_only_to_owed_slots_for_two_seconds() {
+    let mut cluster = Cluster::full();
+    cluster.world.allocator.take_arrivals();
+    cluster.declare("web", "eng", owed("cpus:1"));
+    cluster.world.allocator.set_agent(agent("new", r("cpus:4")));
+    assert_eq!(cluster.world.allocator.take_arrivals(), ["new".into()]);
+
+    cluster.world.allocator.delay_offers(&"new".into(), cluster.world.now);
+    cluster.pass(1);
+    cluster.world.expect(&[("web", "eng", "new", "cpus:1")]);
+    assert_eq!(cluster.reasons("stream", "new"), [Reason::JustArrived]);
+
+    cluster.world.suppress("web");
+    cluster.pass(1);
+    cluster.world.expect(&[("stream", "batch", "new", "cpus:3")]);
+}
+
+#[test]
+fn a_hold_keeps_its_agent_as_long_as_half_its_wait_exceeds_the_remaining_time() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.running.services.insert("old", r("cpus:1"));
+    cluster.free("young", "cpus:1");
+    cluster.pass(190);
+
+    cluster.running.remaining_on_young = Millis::from_secs(100);
+    cluster.pass(1);
+    assert_eq!(cluster.places("large"), "young");
+    cluster.running.remaining_on_young = Millis::from_secs(102);
+    cluster.pass(1);
+    cluster.world.expect(&[("stream", "batch", "young", "cpus:1")]);
+}
+
+#[test]
+fn the_patience_of_later_jobs_starts_again_when_a_hold_of_their_team_is_served() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.running.services.insert("old", r("cpus:1"));
+    cluster.declare("later", "eng", job("cpus:4"));
+    cluster.overtake_and_pass(200);
+    cluster.free("young", "cpus:4");
+    cluster.world.allocator.end_served_waits(&"large".into(), &"young".into(), cluster.world.now);
+    cluster.world.suppress("large");
+
+    cluster.running.remaining_on_young = Millis::from_secs(70);
+    cluster.pass(135);
+    assert_eq!(cluster.places("later"), "");
+    cluster.pass(10);
+    assert_eq!(cluster.places("later"), "young");
 }
 
 #[test]
@@ -462,25 +500,6 @@ fn each_top_level_role_has_one_hold_and_avoids_held_agents() {
 }
 
 #[test]
-fn a_hold_expires_when_the_wait_doubles_without_a_gain() {
-    let mut cluster = Cluster::with_hold("eng");
-    cluster.pass(4);
-    cluster.free("young", "cpus:1");
-    cluster.pass(15);
-    cluster.world.expect(&[]);
-
-    // The last gain was after 15 s.
-    cluster.pass(1);
-    cluster.world.expect(&[("stream", "batch", "young", "cpus:1")]);
-    assert_eq!(cluster.wait("large").expired_holds, 1);
-
-    cluster.pass(14);
-    assert_eq!(cluster.places("large"), "");
-    cluster.pass(1);
-    assert_eq!(cluster.places("large"), "young");
-}
-
-#[test]
 fn a_hold_leaves_an_agent_that_is_deactivated() {
     let mut cluster = Cluster::with_hold("eng");
     cluster.world.update_agent("young", |agent| agent.active = false);
@@ -491,12 +510,12 @@ fn a_hold_leaves_an_agent_that_is_deactivated() {
 #[test]
 fn each_task_needs_a_suitable_agent() {
     let beside_service = Running { services: [("young", r("cpus:1"))].into(), ..Running::default() };
-    let near_limit = Running { service_quota: q("cpus:17"), ..Running::default() };
+    let beside_old_task = Running { remaining_on_young: Millis::from_secs(61), ..Running::default() };
     for (demand, running, places) in [
         (job("cpus:4"), beside_service, "old"),
-        (job("cpus:4"), near_limit, ""),
+        (job("cpus:4"), beside_old_task, "old"),
         (Demand { agents: Some(["old".into()].into()), ..job("cpus:4") }, Running::default(), "old"),
-        (Demand { tasks: 3, ..job("cpus:2") }, Running::default(), "young young old"),
+        (Demand { tasks: 3, ..job("cpus:2") }, Running::default(), "old young young"),
         (Demand { tasks: 3, ..job("cpus:4") }, Running::default(), ""),
     ] {
         let mut cluster = Cluster { running, ..Cluster::full() };
@@ -516,6 +535,21 @@ fn a_task_gets_no_hold_if_reservations_leave_too_little_of_the_limit() {
         cluster.declare("large", "eng", job("cpus:4"));
         cluster.overtake_and_pass(10);
         assert_eq!(cluster.places("large"), places);
+    }
+}
+
+#[test]
+fn the_jobs_of_a_user_compete_as_one() {
+    let mut cluster = Cluster::full();
+    for (id, user, submitted) in [("a1", "ann", 1), ("a2", "ann", 2), ("a3", "ann", 3), ("b", "bob", 4)] {
+        cluster.world.allocator.set_user(&id.into(), user);
+        cluster.declare(id, "batch", Demand { submitted: Some(Millis(submitted)), ..job("cpus:1") });
+    }
+
+    cluster.world.suppress("stream");
+    for next in ["a1", "b", "a2", "b"] {
+        cluster.free("old", "cpus:1");
+        cluster.world.expect(&[(next, "batch", "old", "cpus:1")]);
     }
 }
 

@@ -88,26 +88,23 @@ fn consumption_counts_reservations_and_allocated_resources() {
 }
 
 #[test]
-fn replaced_instances_use_no_quota() {
+fn slots_are_charged_what_they_own_and_not_what_they_hold() {
     let mut world = World::default();
     let role = Role::from("shop");
     world.allocator.set_quota(quota("shop", "", "cpus:4"));
     world.add_framework("f", &["shop/web"]);
     world.add_agent("n1", "cpus:4");
     let consumed = |world: &World| world.allocator.consumed(&role).expect("quota").to_string();
-    let replace = |view: &mut AgentView| view.replaced = vec![("shop/web".into(), r("cpus:3").quantities())];
 
-    world.update_agent("n1", replace);
-    assert_eq!(consumed(&world), "cpus:1");
-    world.allocator.set_quota(quota("shop", "", "cpus:5"));
-    assert_eq!(consumed(&world), "cpus:1");
-    world.update_agent("n1", |view| view.replaced.clear());
-    assert_eq!(consumed(&world), "cpus:4");
+    world.allocator.adjust_quota(&role, &r("cpus:1").quantities(), &r("cpus:3").quantities());
+    assert_eq!(consumed(&world), "cpus:2");
+    world.allocator.set_quota(quota("other", "", "cpus:5"));
+    assert_eq!(consumed(&world), "cpus:2");
 
-    world.update_agent("n1", replace);
+    world.allocator.adjust_quota(&role, &r("cpus:3").quantities(), &Default::default());
     world.allocator.remove_agent(&AgentId::from("n1"));
     world.add_agent("n2", "cpus:4");
-    assert_eq!(consumed(&world), "cpus:4");
+    assert_eq!(world.allocator.held(&"f".into(), &"shop/web".into(), &"n2".into()), r("cpus:1"));
 }
 
 #[test]

@@ -28,7 +28,6 @@ pub(crate) fn agent(id: &str, total: Resources) -> AgentView {
         hostname: id.into(),
         attributes: [].into(),
         total,
-        replaced: Vec::new(),
         capabilities: AgentCapabilities::all(),
         active: true,
         region: None,

@@ -50,10 +50,10 @@ pub(crate) fn free_quota(state: &State, role: &Role) -> Quantities {
 
     let team = Role::from(role.top_level());
     let mut free = Quantities::default();
-    let Some((quota, consumed)) = state.quota(&team).zip(state.consumed(&team)) else { return free };
+    let Some((quota, consumed)) = state.quota(&team).zip(state.consumed(team.as_str())) else { return free };
 
     let offers = state.offers().filter(|offer| offer.role.top_level() == team.as_str());
-    let used = offers.fold(consumed.clone(), |used, offer| used.saturating_sub(&quota_of(&offer.resources)));
+    let used = offers.fold(consumed, |used, offer| used.saturating_sub(&quota_of(&offer.resources)));
     let rest = quota.limits().saturating_sub(&used);
     for (name, _) in quota.limits().iter() {
         free.set(name.clone(), rest.get(name));

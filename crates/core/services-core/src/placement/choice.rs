@@ -9,7 +9,7 @@ use mesarch_state::{
         stack::{Location, ServiceSpec, Slot, StopReason, VolumeUse, WaitReason},
     },
 };
-use mesarch_types::{AgentId, Millis, Resources};
+use mesarch_types::{AgentId, Millis, Quantities, Resources};
 
 use crate::{
     agents::{
@@ -20,6 +20,7 @@ use crate::{
     data,
     orders::Request,
     placement::{
+        charge::Charge,
         demand,
         held::{held, is_own},
         score,
@@ -61,6 +62,8 @@ pub(super) struct Fit<'a> {
 pub(super) struct Chosen<'a> {
     pub(super) count: usize,
     pub(super) spread: Spread<'a>,
+    /// The quota that the rollout owns, and that no earlier request needs.
+    pub(super) spare_quota: Quantities,
     /// The number of instances that each agent gets besides those that it has a place for.
     added: BTreeMap<&'a AgentId, usize>,
     /// The eligible agents of slots without data, by revision.
@@ -77,6 +80,7 @@ impl<'a> Chosen<'a> {
         Self {
             count: 0,
             spread: Spread::without(view, &requests.iter().map(|request| request.target.id).collect()),
+            spare_quota: view.context.stack.spare_quota(view.name),
             added: BTreeMap::new(),
             eligible: BTreeMap::new(),
             blocked: BTreeMap::new(),
@@ -156,6 +160,7 @@ pub(super) fn check_other_writers(view: &ServiceView<'_>, request: Request<'_>) 
 pub(super) fn best_fit<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
+    charge: &Charge,
     spread: &Spread<'a>,
     supply: &mut Supply<'a>,
     agents: &mut [&'a Agent],
@@ -164,7 +169,7 @@ pub(super) fn best_fit<'a>(
     let target = request.target;
     let mut with_victims = BTreeSet::new();
     for agent in agents.iter().copied().filter(|agent| agent.has_borrowers()) {
-        if supply.preempts(agent, &target.spec.template, &held(view, request, agent, moves)) {
+        if supply.preempts(agent, &target.spec.template, &held(view, request, agent, moves), charge) {
             with_victims.insert(&agent.id);
         }
     }
@@ -176,7 +181,7 @@ pub(super) fn best_fit<'a>(
 
     let mut nearest = WaitReason::Resources;
     for agent in agents.iter().copied() {
-        match supply.fit(agent, &target.spec.template, &held(view, request, agent, moves)) {
+        match supply.fit(agent, &target.spec.template, &held(view, request, agent, moves), charge) {
             Ok(allocation) => return Ok(Fit { agent, lacking: allocation.lacking, moves, with_victims }),
             Err(reason) if reason.severity() > nearest.severity() => nearest = reason,
             Err(_) => {}
@@ -185,13 +190,21 @@ pub(super) fn best_fit<'a>(
     Err(nearest)
 }
 
-/// Applies all filters. Returns at least one agent.
+/// The agents that pass all filters but that of ports.
+pub(super) struct Candidates<'a> {
+    /// Never empty.
+    pub(super) usable: Vec<&'a Agent>,
+    /// The agents on which another service, or the agent itself, has a fixed port of the slot.
+    pub(super) without_ports: Vec<&'a Agent>,
+}
+
+/// Applies all filters.
 pub(super) fn candidates<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
     chosen: &mut Chosen<'a>,
     supply: &Supply<'a>,
-) -> Result<Vec<&'a Agent>, WaitReason> {
+) -> Result<Candidates<'a>, WaitReason> {
     let target = request.target;
     let eligible = || filter::eligible(view, target, &supply.planned);
     let has_agent = target.slot.agent.is_some() || data::refusal(view, target).is_some();
@@ -210,9 +223,11 @@ pub(super) fn candidates<'a>(
         let added = chosen.added.get(&agent.id).copied().unwrap_or_default();
         filter::free_positions(view, target, &agent.id, request.predecessor.is_some()) > added
     })?;
-    filter::narrow(agents, WaitReason::Ports, |agent| {
+    let has_ports = |agent: &'a Agent| {
         !supply.has_chosen_port(agent, &target.spec.template) && taken_port(view, target, agent).is_none()
-    })
+    };
+    let (usable, without_ports): (Vec<_>, Vec<_>) = agents.into_iter().partition(|agent| has_ports(agent));
+    if usable.is_empty() { Err(WaitReason::Ports) } else { Ok(Candidates { usable, without_ports }) }
 }
 
 /// Returns true if the slot has waited long enough for its best agent.

@@ -13,22 +13,23 @@ use mesarch_state::{
         stack::{Run, WaitReason},
     },
 };
-use mesarch_types::{AgentId, Demand, Quantities};
+use mesarch_types::{AgentId, Demand};
 
 use crate::{
     agents::{
         filter,
-        resources::{Allocation, Held, free_quota, free_resources, lacking_port, quota_of},
+        resources::{Allocation, Held, free_resources, lacking_port},
     },
     context::ServiceView,
     gang,
     orders::{LAUNCHES_MAX, Orders, Request},
     placement::{
+        charge::Charge,
         choice::{
             Choice, Chosen, best_fit, candidates, check_other_writers, launch, record_choice,
             takes_any_offer, task_bytes,
         },
-        demand::AGENTS_MAX,
+        demand::{AGENTS_MAX, duration, held_agents},
         supply::Supply,
     },
     task::Rendezvous,
@@ -43,6 +44,8 @@ struct OpenGang<'a> {
     /// to avoid.
     request: Request<'a>,
     demand: Demand,
+    /// The charge of each task.
+    charge: Charge,
     /// The agents that could take a task.
     agents: Vec<&'a Agent>,
 }
@@ -131,7 +134,9 @@ impl<'a> OpenGang<'a> {
         let target = request.target;
         check_other_writers(view, request)?;
 
-        let demand = gang::demand(view, run, target);
+        let charge = Charge::of_new_work(view, request);
+        let demand =
+            Demand { kind: charge.kind, duration: duration(target), ..gang::demand(view, run, target) };
         let eligible = filter::eligible(view, target, &supply.planned)?;
         let mut eligible = gang::narrow_to_new_volume(view, target, &demand, eligible);
         eligible.retain(|&agent| gang::capacity(view, &demand, &[agent]) > 0);
@@ -143,13 +148,13 @@ impl<'a> OpenGang<'a> {
 
         // The allocator knows neither fixed ports nor the instances of other runs.
         let mut chosen = Chosen::new(view, ranks);
-        let allowed = candidates(view, request, &mut chosen, supply)?;
+        let allowed = candidates(view, request, &mut chosen, supply)?.usable;
         let allowed: BTreeSet<&AgentId> = allowed.into_iter().map(|agent| &agent.id).collect();
         let agents = filter::narrow(eligible, WaitReason::Ports, |agent| {
             allowed.contains(&agent.id)
                 && lacking_port(view, target, agent, &free_resources(agent, role)).is_none()
         })?;
-        Ok(Self { request, demand, agents })
+        Ok(Self { request, demand, charge, agents })
     }
 
     /// Takes the resources of all tasks from the offers. The tasks on one agent get consecutive ranks.
@@ -164,7 +169,9 @@ impl<'a> OpenGang<'a> {
         let mut places = Vec::new();
         for agent in offered {
             for _ in 0..filter::free_positions(view, target, &agent.id, false) {
-                let Some(allocation) = supply.take(agent, &target.spec.template, &Held::default()) else {
+                let Some(allocation) =
+                    supply.take(agent, &target.spec.template, &Held::default(), &self.charge)
+                else {
                     break;
                 };
                 places.push((agent, allocation));
@@ -189,20 +196,13 @@ impl<'a> OpenGang<'a> {
             return Err(WaitReason::Resources);
         }
 
-        let free_quota = free_quota(view.context.state, &view.context.stack.role);
-        let mut quota = Quantities::default();
         let mut spread = Chosen::new(view, ranks).spread;
         let mut counts = BTreeMap::<&AgentId, usize>::new();
         let mut best = Vec::new();
         for rank in ranks {
-            let fit = best_fit(view, self.request, &spread, supply, &mut agents, false)?;
+            let fit = best_fit(view, self.request, &self.charge, &spread, supply, &mut agents, false)?;
             let agent = fit.agent;
-            quota = quota.saturating_add(&quota_of(&fit.lacking));
-            if gang::exceeded(&quota, &free_quota).is_some() {
-                return Err(WaitReason::Quota);
-            }
-
-            supply.expect(agent, fit.lacking);
+            supply.expect(agent, fit.lacking, &self.charge);
             spread.add(rank.target.id, agent);
             best.push(agent);
 
@@ -217,15 +217,12 @@ impl<'a> OpenGang<'a> {
 
     /// Asks for offers, at first only of the `best` agents. A gang without room has none.
     fn ask(self, view: &ServiceView<'a>, best: &[&'a Agent], supply: &mut Supply<'a>) {
-        let Self { request, mut demand, mut agents } = self;
+        let Self { request, mut demand, mut agents, .. } = self;
         let has_room = !best.is_empty();
 
         // A demand names only some agents of a large cluster. Those of the hold must stay among them.
-        let stack = view.context.stack;
-        let framework = view.context.state.framework(&stack.framework);
-        let hold = framework.and_then(|framework| framework.waits.get(&stack.role)?.hold.as_ref());
-        let mut needed: BTreeSet<&AgentId> = best.iter().map(|agent| &agent.id).collect();
-        needed.extend(hold.into_iter().flat_map(|hold| &hold.places));
+        let mut needed = held_agents(view);
+        needed.extend(best.iter().map(|agent| &agent.id));
         agents.sort_by_key(|&agent| (!needed.contains(&agent.id), &agent.id));
         agents.truncate(AGENTS_MAX);
         demand.agents = Some(agents.iter().map(|agent| agent.id.clone()).collect());
@@ -234,7 +231,7 @@ impl<'a> OpenGang<'a> {
         let asked = if takes_any { agents.as_slice() } else { best };
         supply.ask(view.name, request.target, demand.size.clone(), asked, has_room);
         let declared = SlotDemand { service: view.name.to_owned(), slot: request.target.id, demand };
-        supply.longest_wait.consider_gang(declared, has_room);
+        supply.demands.consider_gang(declared, has_room);
     }
 }
 

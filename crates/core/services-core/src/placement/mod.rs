@@ -5,10 +5,12 @@
 //! the best one first, and asks for offers of only that host. If the offer does not come in time, any
 //! suitable one is taken.
 
+mod charge;
 pub(crate) mod choice;
 pub(crate) mod demand;
 mod gangs;
 mod held;
+mod level_1;
 mod score;
 pub(crate) mod supply;
 
@@ -21,15 +23,16 @@ use mesarch_state::{
 };
 
 use crate::{
-    agents::filter,
+    agents::{filter, resources::Held},
     context::{ServiceView, Target},
-    data,
     orders::{ACTIONS_MAX, LAUNCHES_MAX, Orders, Request},
     placement::{
+        charge::Charge,
         choice::{
-            Choice, Chosen, best_fit, candidates, check_other_writers, is_best_offer_overdue, launch,
-            record_choice, takes_any_offer, task_bytes,
+            Candidates, Choice, Chosen, best_fit, candidates, check_other_writers, is_best_offer_overdue,
+            launch, record_choice, takes_any_offer, task_bytes,
         },
+        demand::is_interchangeable,
         held::{held, least_lacking},
         supply::Supply,
     },
@@ -55,16 +58,25 @@ pub(crate) fn place<'a>(
     if requests.is_empty() {
         return;
     }
-    requests.sort_by_key(|request| request.target.slot.place.is_none());
+    requests
+        .sort_by_key(|request| (request.target.slot.place.is_none(), !request.target.slot.is_displaced()));
 
     let mut chosen = Chosen::new(view, &requests);
     for request in requests {
         let target = request.target;
+        if let Err(reason) = check_turn(view, target, &chosen) {
+            if target.slot.is_displaced() && is_interchangeable(view, target) {
+                supply.demands.add_equal(view.name, target);
+            }
+            orders.waits.insert(target.id, request.delay.unwrap_or(reason));
+            continue;
+        }
+
+        let charge = Charge::of(view, request, &chosen.spare_quota);
         let may_launch = step.launches.len() < LAUNCHES_MAX;
-        let result = check_turn(view, target, &chosen)
-            .and_then(|()| choose(view, request, &mut chosen, supply, may_launch));
-        match result {
+        match choose(view, request, &charge, &mut chosen, supply, may_launch) {
             Ok(choice) => {
+                chosen.spare_quota = chosen.spare_quota.saturating_sub(&charge.growth);
                 record_choice(view, request, &choice, &mut chosen, supply);
                 carry_out(view, request, choice, orders, step);
             }
@@ -76,14 +88,6 @@ pub(crate) fn place<'a>(
             }
         }
     }
-}
-
-/// Returns true if a slot has no place, agent or data of its own.
-fn is_interchangeable(view: &ServiceView<'_>, target: Target<'_>) -> bool {
-    target.slot.place.is_none()
-        && target.slot.agent.is_none()
-        && !data::slot_needs_anonymous_volumes(view, target)
-        && data::refusal(view, target).is_none()
 }
 
 /// Fails if the results of earlier requests make a slot wait.
@@ -101,7 +105,7 @@ fn check_turn(view: &ServiceView<'_>, target: Target<'_>, chosen: &Chosen<'_>) -
     }
 }
 
-/// Launches the instance. If a predecessor must stop first, takes the place of the instance and retires that
+/// Launches the instance, or takes its place if it must wait for a delay or for a predecessor. Retires that
 /// predecessor.
 fn carry_out(
     view: &ServiceView<'_>,
@@ -115,10 +119,10 @@ fn carry_out(
         orders.waits.insert(target.id, WaitReason::Offer);
         return;
     };
-    let Some(predecessor) = request.predecessor else {
+    if request.predecessor.is_none() && request.delay.is_none() {
         step.launches.push(launch(view, request, agent, allocation, step.launches.len(), None));
         return;
-    };
+    }
 
     let resources = held(view, request, agent, false).resources.saturating_add(&allocation.lacking);
     let place =
@@ -129,13 +133,15 @@ fn carry_out(
         place: Some(place),
         successor: Some(target.revision),
     });
-    orders.actions.push(predecessor.action());
+    orders.actions.extend(request.predecessor.map(|old| old.action()));
+    orders.waits.extend(request.delay.map(|reason| (target.id, reason)));
 }
 
 /// Chooses the agent for a request, and takes or asks for its resources.
 fn choose<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
+    charge: &Charge,
     chosen: &mut Chosen<'a>,
     supply: &mut Supply<'a>,
     may_launch: bool,
@@ -146,13 +152,13 @@ fn choose<'a>(
 
     let target = request.target;
     check_other_writers(view, request)?;
-    let mut agents = candidates(view, request, chosen, supply)?;
+    let Candidates { usable: mut agents, without_ports } = candidates(view, request, chosen, supply)?;
 
     let task_bytes = task_bytes(target.spec);
     supply.free_task_bytes = supply.free_task_bytes.checked_sub(task_bytes).ok_or(WaitReason::TeamShare)?;
 
     let takes_any = takes_any_offer(view, request);
-    let mut search = |moves| best_fit(view, request, &chosen.spread, supply, &mut agents, moves);
+    let mut search = |moves| best_fit(view, request, charge, &chosen.spread, supply, &mut agents, moves);
     let should_move = score::should_move(target.slot) && !takes_any;
     let found = if should_move { search(true).or_else(|_| search(false)) } else { search(false) };
     let best = match found {
@@ -162,8 +168,13 @@ fn choose<'a>(
             // becomes free.
             supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
             supply.include_new_agents(view, &agents);
-            supply.longest_wait.consider(view, request, &agents);
-            return Err(reason);
+            supply.demands.add(view, request, charge, &agents, None);
+
+            let lacks_only_ports = reason == WaitReason::Resources
+                && without_ports.into_iter().any(|agent| {
+                    supply.fit(agent, &target.spec.template, &Held::default(), charge).err() != Some(reason)
+                });
+            return Err(if lacks_only_ports { WaitReason::Ports } else { reason });
         }
     };
     pull::check(view, request, &best.agent.id, &mut supply.pulls)?;
@@ -176,15 +187,17 @@ fn choose<'a>(
     if !best.with_victims.contains(&best.agent.id) && !is_best_offer_overdue(view, target.slot) {
         agents.retain(|agent| !best.with_victims.contains(&agent.id));
     }
-    if may_launch && let Some(choice) = take_offered(view, request, supply, &agents, best.moves) {
+    if may_launch && let Some(choice) = take_offered(view, request, charge, supply, &agents, best.moves) {
         return Ok(choice);
     }
 
     if !best.lacking.is_empty() {
         supply.ask(view.name, target, best.lacking.scalars_only().quantities(), &agents, true);
         supply.include_new_agents(view, &agents);
-        supply.longest_wait.consider(view, request, &possible);
-        supply.expect(best.agent, best.lacking);
+        // An owed slot is offered exactly its size, so that must come from an agent that it accepts.
+        let named = if charge.kind.is_owed() { &agents } else { &possible };
+        supply.demands.add(view, request, charge, named, Some(best.agent));
+        supply.expect(best.agent, best.lacking, charge);
     }
     Ok(Choice { agent: best.agent, allocation: None })
 }
@@ -194,13 +207,14 @@ fn choose<'a>(
 fn take_offered<'a>(
     view: &ServiceView<'a>,
     request: Request<'a>,
+    charge: &Charge,
     supply: &mut Supply<'a>,
     agents: &[&'a Agent],
     moves: bool,
 ) -> Option<Choice<'a>> {
     let template = &request.target.spec.template;
     for &agent in agents {
-        if let Some(allocation) = supply.take(agent, template, &held(view, request, agent, moves)) {
+        if let Some(allocation) = supply.take(agent, template, &held(view, request, agent, moves), charge) {
             return Some(Choice { agent, allocation: Some(allocation) });
         }
     }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use mesarch_state::{
-    State,
+    LEVEL_2, State,
     command::{OfferRequest, OfferRules, StepStack},
     model::{
         Agent,
@@ -25,7 +25,7 @@ use crate::{
     },
     context::{Pull, ServiceView, Target},
     orders::LAUNCHES_MAX,
-    placement::demand::{LongestWait, declared},
+    placement::{charge::Charge, demand::Demands, level_1},
     queue::waits_in_queue,
 };
 
@@ -48,6 +48,8 @@ pub(crate) struct Supply<'a> {
     /// The resources that the earlier choices take on agents with borrowers.
     claimed: BTreeMap<&'a AgentId, Resources>,
     free_quota: OnceCell<Quantities>,
+    /// The part of `free_quota` that the earlier choices need.
+    taken_quota: Quantities,
     pub(super) free_task_bytes: usize,
     pub(super) planned: Planned,
     /// The images that the chosen agents need.
@@ -59,7 +61,7 @@ pub(crate) struct Supply<'a> {
     hosts: BTreeSet<&'a Arc<str>>,
     takes_any_host: bool,
     sizes: Vec<Quantities>,
-    pub(super) longest_wait: LongestWait,
+    pub(super) demands: Demands<'a>,
     /// Hash of the slots that wait and of their agents. If it changes, an offer that was declined may be
     /// useful.
     key: u64,
@@ -81,6 +83,7 @@ impl<'a> Supply<'a> {
             free: BTreeMap::new(),
             claimed: BTreeMap::new(),
             free_quota: OnceCell::new(),
+            taken_quota: Quantities::default(),
             free_task_bytes: state.free_task_bytes(&stack.role),
             planned: Planned::new(),
             pulls: BTreeSet::new(),
@@ -89,7 +92,7 @@ impl<'a> Supply<'a> {
             hosts: BTreeSet::new(),
             takes_any_host: false,
             sizes: Vec::new(),
-            longest_wait: LongestWait::default(),
+            demands: Demands::default(),
             key: 0,
         }
     }
@@ -126,48 +129,66 @@ impl<'a> Supply<'a> {
         agent: &'a Agent,
         template: &Template,
         held: &Held,
+        charge: &Charge,
     ) -> Result<Allocation, WaitReason> {
         let allocation = allocate(self.port_seed(agent), agent, template, held, self.free(agent))?;
-        let needed = quota_of(&allocation.lacking);
-        for (name, amount) in needed.iter() {
+        if self.has_quota_for(&allocation.lacking, charge) { Ok(allocation) } else { Err(WaitReason::Quota) }
+    }
+
+    fn has_quota_for(&self, lacking: &Resources, charge: &Charge) -> bool {
+        needed_quota(lacking, charge).iter().all(|(name, amount)| {
             let free = self.free_quota.get_or_init(|| free_quota(self.state, &self.stack.role));
-            if free.get_exact(name).is_some_and(|free| amount > free) {
-                return Err(WaitReason::Quota);
-            }
-        }
-        Ok(allocation)
+            free.get_exact(name).is_none_or(|free| amount <= free.saturating_sub(self.taken_quota.get(name)))
+        })
     }
 
     /// Returns true if an instance and the earlier choices fit on an agent only without some borrower.
-    pub(super) fn preempts(&mut self, agent: &'a Agent, template: &Template, held: &Held) -> bool {
+    pub(super) fn preempts(
+        &mut self,
+        agent: &'a Agent,
+        template: &Template,
+        held: &Held,
+        charge: &Charge,
+    ) -> bool {
         if self.stack.role.is_preemptible() {
             return false;
         }
-        let Ok(allocation) = self.fit(agent, template, held) else { return false };
+        let Ok(allocation) = self.fit(agent, template, held, charge) else { return false };
 
         let claimed = self.claimed.get(&agent.id).cloned().unwrap_or_default();
         !self.state.victims_of(agent, &claimed.saturating_add(&allocation.lacking)).is_empty()
     }
 
     /// Like [`Self::fit`] with only the offered resources, which it takes.
-    pub(super) fn take(&mut self, agent: &'a Agent, template: &Template, held: &Held) -> Option<Allocation> {
+    pub(super) fn take(
+        &mut self,
+        agent: &'a Agent,
+        template: &Template,
+        held: &Held,
+        charge: &Charge,
+    ) -> Option<Allocation> {
         let offered = self.offered.get(&agent.id).cloned().unwrap_or_default();
         let allocation = allocate(self.port_seed(agent), agent, template, held, &offered).ok()?;
+        // An offer for an owed slot may exceed the limit.
+        if !self.has_quota_for(&allocation.lacking, charge) {
+            return None;
+        }
 
         self.offered
             .entry(&agent.id)
             .and_modify(|offered| *offered = offered.saturating_sub(&allocation.lacking));
-        self.set_aside(agent, &allocation.lacking);
+        self.set_aside(agent, &allocation.lacking, charge);
         Some(allocation)
     }
 
     /// Keeps resources for a slot that waits for their offer.
-    pub(super) fn expect(&mut self, agent: &'a Agent, lacking: Resources) {
-        self.set_aside(agent, &lacking);
+    pub(super) fn expect(&mut self, agent: &'a Agent, lacking: Resources, charge: &Charge) {
+        self.set_aside(agent, &lacking, charge);
         self.wanted.push((agent.id.clone(), lacking));
     }
 
-    fn set_aside(&mut self, agent: &'a Agent, resources: &Resources) {
+    fn set_aside(&mut self, agent: &'a Agent, resources: &Resources, charge: &Charge) {
+        self.taken_quota = self.taken_quota.saturating_add(&needed_quota(resources, charge));
         let free = self.free(agent);
         *free = free.saturating_sub(resources);
 
@@ -219,7 +240,7 @@ impl<'a> Supply<'a> {
 
     /// Declines the offers that the step does not use, and asks for the missing ones. Returns the resources
     /// that slots expect.
-    pub(crate) fn answer_offers(self, step: &mut StepStack) -> Vec<(AgentId, Resources)> {
+    pub(crate) fn answer_offers(mut self, step: &mut StepStack) -> Vec<(AgentId, Resources)> {
         let framework = &self.stack.framework;
         step.inverse_offers =
             self.state.inverse_offers_of(framework).into_iter().map(|(_, offer)| offer.id).collect();
@@ -235,15 +256,22 @@ impl<'a> Supply<'a> {
         }
 
         let needs_offers = !self.hosts.is_empty();
-        let demand = self.longest_wait.demand();
+        let (mut of_job, mut of_services) = std::mem::take(&mut self.demands).finish();
+        if self.state.level() < LEVEL_2 {
+            of_job = level_1::only_demand(of_job, std::mem::take(&mut of_services));
+        }
+
         // A gang declines the rest of its offers if one is missing, and then needs the same ones again.
-        let has_gang_declined = !step.declines.is_empty() && demand.is_some_and(|slot| slot.demand.tasks > 1);
+        let has_gang_declined =
+            !step.declines.is_empty() && of_job.as_ref().is_some_and(|slot| slot.demand.is_gang());
+        let declared = self.state.framework(framework).into_iter().flat_map(|framework| framework.demands());
         let is_new_demand = self.stack.demand != Some(self.key)
             || has_gang_declined
-            || declared(self.state, self.stack) != demand
+            || !declared.eq(of_services.iter().chain(&of_job))
             || !used.is_empty();
         step.offers = if needs_offers && is_new_demand {
-            Some(OfferRequest::Revive(self.key, self.rules(), demand.cloned().map(Box::new)))
+            let of_services = if of_services.is_empty() { None } else { Some(of_services) };
+            Some(OfferRequest::Revive(self.key, self.rules(), of_job.map(Box::new), of_services))
         } else if !needs_offers && self.stack.demand.is_some() {
             Some(OfferRequest::Suppress)
         } else {
@@ -269,4 +297,9 @@ impl<'a> Supply<'a> {
         }
         rules
     }
+}
+
+/// The quota that an instance needs for the resources that its slot lacks. It has no zeros.
+fn needed_quota(lacking: &Resources, charge: &Charge) -> Quantities {
+    Quantities::min(&quota_of(lacking), &charge.needed).without_zeros()
 }

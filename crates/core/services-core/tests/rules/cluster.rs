@@ -12,7 +12,7 @@ use mesarch_services_core::{
     Inputs, Simulation, TagOutcome, UserNamespaces, carry_over, check_tags, compile, framework_spec,
 };
 use mesarch_state::{
-    Command, Outcome, State,
+    Command, FEATURE_LEVEL_MAX, Outcome, State,
     command::*,
     model::{Excuse, Silence, Task, stack::*},
     outcome::{OperatorError, StackError},
@@ -109,6 +109,16 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Agents have four CPUs. The first is in rack 1, and all others are in rack 2.
     pub(crate) fn new(agents: u8) -> Self {
+        let mut cluster = Self::at_level_1(agents);
+        cluster.raise_level();
+        cluster
+    }
+
+    pub(crate) fn raise_level(&mut self) {
+        assert_eq!(self.apply(Command::SetLevel(SetLevel { level: FEATURE_LEVEL_MAX })), Outcome::Done);
+    }
+
+    pub(crate) fn at_level_1(agents: u8) -> Self {
         let simulation = Simulation {
             conditions: Default::default(),
             survey: Default::default(),

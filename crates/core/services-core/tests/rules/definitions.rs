@@ -251,7 +251,7 @@ fn an_instance_gets_its_ports_and_its_check_connects_to_the_right_one() {
     plain.task.as_mut().unwrap().health_check = serde_json::from_value(check).unwrap();
     for (service, is_mapped) in [(plain.clone(), false), (in_docker(plain, json!([])), true)] {
         let (mut cluster, mut seen) = (Cluster::with(&[service]), std::collections::BTreeSet::new());
-        for _ in 0..8 {
+        for _ in 0..16 {
             let task = info(&cluster.task("web"));
             let variables = task.command.unwrap().environment.unwrap().variables;
             let value = |name| {

@@ -5,7 +5,7 @@ use mesarch_state::{
     Command,
     command::{OfferRequest, RecordWaits, SlotDemand},
 };
-use mesarch_types::{DemandKind, Hold, HoldPrecedence, Quantities, Scalar, Wait};
+use mesarch_types::{ClaimId, DemandKind, Hold, HoldPrecedence, Quantities, Scalar, Wait};
 
 use crate::cluster::*;
 
@@ -14,18 +14,18 @@ fn sized(mut service: pb::Service, cpus: f64) -> pb::Service {
     service
 }
 
-fn declared(cluster: &Cluster) -> Option<&SlotDemand> {
-    cluster.state().framework(&cluster.stack().framework).unwrap().demand.as_deref()
+fn declared(cluster: &Cluster) -> Vec<&SlotDemand> {
+    cluster.state().framework(&cluster.stack().framework).unwrap().demands().collect()
 }
 
 /// Number of hosts for whose offers the next step asks.
 fn requested_hosts(cluster: &Cluster) -> usize {
-    let Some(OfferRequest::Revive(_, rules, _)) = cluster.next_step().unwrap().offers else { return 0 };
+    let Some(OfferRequest::Revive(_, rules, ..)) = cluster.next_step().unwrap().offers else { return 0 };
     rules.constraints[&cluster.stack().role].groups().len()
 }
 
 #[test]
-fn a_small_slot_does_not_hide_one_that_has_waited_longer() {
+fn each_waiting_service_has_a_demand() {
     let services = [("full", 4.0), ("large", 3.0), ("a-small", 1.0)]
         .map(|(name, cpus)| sized(service(name, "v1", 1), cpus));
     let mut cluster = Cluster::new(1);
@@ -33,8 +33,8 @@ fn a_small_slot_does_not_hide_one_that_has_waited_longer() {
         cluster.deploy(&services[..count]).run(20);
     }
 
-    let demand = &declared(&cluster).unwrap().demand;
-    assert_eq!((demand.kind, demand.size.get("cpus")), (DemandKind::Service, Scalar::from_units(3)));
+    let sizes: Vec<_> = declared(&cluster).iter().map(|slot| slot.demand.size.get("cpus")).collect();
+    assert_eq!(sizes, [1, 3].map(Scalar::from_units));
 }
 
 #[test]
@@ -46,15 +46,12 @@ fn a_service_with_a_hold_does_not_insist_on_its_best_agent() {
     assert_eq!(requested_hosts(&cluster), 1);
 
     let now = cluster.simulation.now;
-    let hold = Hold {
-        precedence: HoldPrecedence::Ordinary,
-        places: vec![cluster.agents[0].clone()],
-        since: now,
-        missing: Quantities::default(),
-        gained_at: now,
-    };
-    let wait = Wait { hold: Some(hold), ..Wait::default() };
-    let waits = vec![(cluster.stack().framework.clone(), cluster.stack().role.clone(), Some(wait))];
+    let hold =
+        Hold { precedence: HoldPrecedence::Ordinary, places: vec![cluster.agents[0].clone()], since: now };
+    let claim = ClaimId { kind: DemandKind::Service, service: "web".into(), position: 0 };
+    let role = cluster.stack().role.clone();
+    let wait = Wait { role, claim, size: Quantities::default(), since: now, hold: Some(hold) };
+    let waits = vec![(cluster.stack().framework.clone(), vec![wait])];
     cluster.apply(Command::RecordWaits(RecordWaits { waits }));
 
     assert_eq!(requested_hosts(&cluster), 3);
@@ -66,9 +63,9 @@ fn a_lost_instance_is_declared_until_it_is_replaced() {
     cluster.deploy(&[sized(service("web", "v1", 2), 3.0)]).run(120);
     let lost = cluster.task("web.1").agent;
     cluster.silence(&lost, false).run(20);
-    assert_eq!(declared(&cluster).unwrap().demand.kind, DemandKind::Replacement);
+    assert_eq!(declared(&cluster)[0].demand.kind, DemandKind::Replacement);
 
     cluster.add_agent();
     cluster.run(20);
-    assert_eq!(declared(&cluster), None);
+    assert!(declared(&cluster).is_empty());
 }

@@ -80,8 +80,8 @@ fn rule_4_instances_do_not_count_on_the_same_quota() {
 }
 
 #[test]
-fn rule_11_a_replaced_instance_passes_its_quota_to_its_successor() {
-    let cpus = |cluster: &Cluster| cluster.state().consumed(&SHOP.into()).unwrap().get("cpus").to_f64();
+fn rule_11_a_slot_counts_once_with_no_instance_one_or_two() {
+    let cpus = |cluster: &Cluster| cluster.state().consumed(SHOP).unwrap().get("cpus").to_f64();
     let mut cluster = with_quota(2, "cpus:4");
     cluster.deploy(&[stopping_first("web", 1, 3.0, 0)]).run(60);
     let agent = cluster.task("web.1").agent;
@@ -90,33 +90,42 @@ fn rule_11_a_replaced_instance_passes_its_quota_to_its_successor() {
     assert_eq!(cpus(&cluster), 3.0, "other work must not take the quota first");
     assert_eq!(cluster.run(2), ["1 +web.1 v1"]);
     assert_eq!(cpus(&cluster), 3.0);
-    assert_eq!(cluster.state().agent(&agent).unwrap().view().replaced.len(), 1);
 
     let mut lost = cluster.clone();
     lost.lose(&agent);
     assert_eq!(cpus(&lost), 3.0);
 
     cluster.attach(&agent, cluster.inventory(&agent));
-    assert_eq!(cpus(&cluster), 6.0);
+    assert_eq!(cpus(&cluster), 3.0);
     assert_eq!(cluster.run(60).len(), 1, "the surplus is retired");
     assert_eq!(cpus(&cluster), 3.0);
 }
 
 #[test]
-fn rule_11_the_quota_of_a_lost_instance_is_free_only_while_its_successor_is_declared() {
-    let mut cluster = with_quota(2, "cpus:4");
-    cluster.deploy(&[stopping_first("web", 1, 3.0, 0)]).run(60);
+fn at_level_1_a_lost_instance_is_replaced_at_the_limit_and_no_step_has_newer_fields() {
+    let cpus = |cluster: &Cluster| cluster.state().consumed(SHOP).unwrap().get("cpus");
+    let mut cluster = Cluster::at_level_1(2);
+    set_quota(&mut cluster, "cpus:4");
+    cluster.deploy(&[stopping_first("web", 1, 3.0, 8000)]).run(60);
     let agent = cluster.task("web.1").agent;
     cluster.silence(&agent, false).run(4);
     cluster.simulation.now.0 += 2000;
 
     for _ in 0..10 {
         cluster.simulation.step(SHOP);
-        let used = cluster.state().consumed(&SHOP.into()).unwrap().get("cpus");
         let framework = cluster.state().framework(&cluster.stack().framework).unwrap();
-        assert!(used == Scalar::from_units(3) || framework.demand.is_some());
+        assert!(framework.service_demands.is_empty());
+        assert!(
+            framework.demands().all(|slot| slot.demand.ports.is_empty() && slot.demand.granted.is_empty())
+        );
+        assert!(cluster.stack().services["web"].slots.values().all(|slot| !slot.is_displaced()));
+        assert!(cluster.state().tasks().all(|task| task.launched_at.is_none()));
     }
-    assert_eq!(cluster.state().agent(&agent).unwrap().view().replaced.len(), 1);
+    assert_eq!((cluster.state().tasks().count(), cpus(&cluster)), (2, Scalar::from_units(3)));
+
+    // The slot's own account replaces the mark on the silent agent.
+    cluster.raise_level();
+    assert_eq!(cpus(&cluster), Scalar::from_units(3));
 }
 
 #[test]
@@ -172,20 +181,19 @@ fn rule_4_instances_that_a_limit_stops_first_do_not_count_on_the_same_room() {
 }
 
 #[test]
-fn an_instance_stays_on_its_reservation_and_leaves_it_only_with_enough_quota() {
-    for (limit, moves) in [("cpus:3", false), ("cpus:4", true)] {
-        let mut cluster = with_quota(0, limit);
-        cluster.add_agent_with("cpus(shop):2;mem:4096");
-        let reserved = cluster.agents[0].clone();
-        cluster.deploy(&[stopping_first("db", 1, 1.0, 0)]).run(60);
-        for _ in 0..9 {
-            cluster.add_agent();
-        }
-        cluster.deploy(&[stopping_first("db", 1, 2.0, 0)]).run(60);
-        assert_eq!(cluster.task("db").agent, reserved);
-        cluster.drain(&reserved).run(60);
-        assert_eq!(cluster.task("db").agent != reserved, moves);
+fn an_instance_stays_on_its_reservation_and_leaves_it_in_a_drain_without_more_quota() {
+    let mut cluster = with_quota(0, "cpus:3");
+    cluster.add_agent_with("cpus(shop):2;mem:4096");
+    let reserved = cluster.agents[0].clone();
+    cluster.deploy(&[stopping_first("db", 1, 1.0, 0)]).run(60);
+    for _ in 0..9 {
+        cluster.add_agent();
     }
+    cluster.deploy(&[stopping_first("db", 1, 2.0, 0)]).run(60);
+    assert_eq!(cluster.task("db").agent, reserved);
+
+    cluster.drain(&reserved).run(60);
+    assert_ne!(cluster.task("db").agent, reserved);
 }
 
 #[test]
@@ -204,7 +212,7 @@ fn places_do_not_exceed_the_limit_per_agent() {
 
 #[test]
 fn rule_4_a_slot_that_waits_for_its_agent_blocks_no_update() {
-    for (limit, stop_first) in [("cpus:2", false), ("cpus:1", true)] {
+    for (limit, stop_first) in [("cpus:3", false), ("cpus:1", true)] {
         let update = Some(pb::Update { stop_first: Some(stop_first), ..Default::default() });
         let services = |program| {
             [
@@ -481,12 +489,13 @@ fn an_instance_without_memory_names_the_quota_that_has_limited_it() {
 }
 
 #[test]
-fn a_vacant_place_on_an_agent_that_is_gone_takes_no_quota() {
+fn a_vacant_place_on_an_agent_that_is_gone_keeps_its_quota() {
     let mut cluster = with_quota(1, "cpus:1");
     cluster.deploy(&[service("web", "v1", 1)]).run(60);
     let agent = cluster.task("web").agent;
-    let consumed = |cluster: &Cluster| cluster.state().consumed(&SHOP.into()).cloned().unwrap_or_default();
-    assert!(!consumed(cluster.crash("web")).is_empty());
+    let consumed = |cluster: &Cluster| cluster.state().consumed(SHOP).unwrap_or_default();
+    let before = consumed(&cluster);
+    assert_eq!(consumed(cluster.crash("web")), before);
     cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
-    assert!(consumed(&cluster).is_empty(), "{}", consumed(&cluster));
+    assert_eq!(consumed(&cluster), before);
 }

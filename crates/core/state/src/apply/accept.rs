@@ -13,12 +13,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use mesarch_types::{
-    AgentId, FrameworkId, LaunchId, OfferId, Reason, Role, TaskId, TaskState, resource::Resources,
+    AgentId, FrameworkId, LaunchId, Millis, OfferId, Reason, Role, TaskId, TaskState, resource::Resources,
     time::LAUNCHES_PER_COMMAND_MAX,
 };
 
 use super::task_lifecycle::GeneratedStatus;
 use crate::{
+    LEVEL_2,
     apply_context::{ApplyContext, Rescind},
     change::Released,
     command::{AcceptOffers, ExecutorKey, ExecutorSpec, Launch, Operation, TaskSpec, ValidatedTask},
@@ -373,6 +374,10 @@ impl ApplyContext<'_> {
         }
     }
 
+    fn launch_time(&self) -> Option<Millis> {
+        if self.state.level() >= LEVEL_2 { Some(self.at.now) } else { None }
+    }
+
     fn start_executor(&mut self, agent: &AgentId, holder: &Holder, spec: ExecutorSpec, launch: LaunchId) {
         let (framework, role) = holder;
         let key =
@@ -383,6 +388,7 @@ impl ApplyContext<'_> {
             spec,
             role: role.clone(),
             launch,
+            launched_at: self.launch_time(),
             shutdown_requested: false,
             preemption: None,
             tasks: BTreeSet::new(),
@@ -406,6 +412,7 @@ impl ApplyContext<'_> {
             acknowledged: None,
             is_ack_unconfirmed: false,
             oom_events: Vec::new(),
+            launched_at: self.launch_time(),
             kill: None,
             preemption: None,
         };

@@ -128,7 +128,9 @@ impl ApplyContext<'_> {
             reregistered: None,
             is_deactivated: false,
             demand: None,
-            waits: Default::default(),
+            waits_of_level_1: Default::default(),
+            service_demands: Vec::new(),
+            waits: Vec::new(),
         };
         self.state.frameworks.insert(id, Arc::new(framework));
     }

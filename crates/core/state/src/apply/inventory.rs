@@ -409,6 +409,7 @@ impl ApplyContext<'_> {
             acknowledged: item.acknowledged,
             is_ack_unconfirmed: false,
             oom_events: Vec::new(),
+            launched_at: None,
             kill: None,
             preemption: None,
         }
@@ -492,6 +493,7 @@ impl ApplyContext<'_> {
             spec: item.spec,
             role,
             launch: LaunchId::default(),
+            launched_at: None,
             shutdown_requested: false,
             preemption: None,
             tasks: BTreeSet::new(),

@@ -96,7 +96,10 @@ impl ApplyContext<'_> {
         if wanted.is_empty() || !agent.available_to(role).contains(wanted) {
             return Err(OfferRefusal::Resources);
         }
-        self.check_limit(role, wanted)?;
+        // A slot may own the quota of the offer. Its stack checks the limit for all other slots.
+        if framework.service_demands.iter().all(|slot| slot.demand.granted.is_empty()) {
+            self.check_limit(role, wanted)?;
+        }
 
         let framework = framework.id.clone();
         let role = role.clone();
@@ -149,12 +152,10 @@ impl ApplyContext<'_> {
 
     /// Stores waits. No index follows them, so this reports no change.
     pub(crate) fn record_waits(&mut self, c: RecordWaits) -> Outcome {
-        for (id, role, wait) in c.waits {
-            let Some(framework) = self.framework_mut(&id) else { continue };
-            match wait {
-                Some(wait) => framework.waits.insert(role, wait),
-                None => framework.waits.remove(&role),
-            };
+        for (id, waits) in c.waits {
+            if let Some(framework) = self.framework_mut(&id) {
+                framework.waits = waits;
+            }
         }
         Outcome::Done
     }

@@ -2,7 +2,7 @@
 
 use std::{cmp::Reverse, collections::BTreeSet};
 
-use mesarch_types::{OfferId, Quantities, Quota, QuotaError, Role, Scalar, resource::Resources};
+use mesarch_types::{OfferId, Quantities, Quota, QuotaError, Role, resource::Resources};
 
 use crate::{
     allocation_policy::{ENTRIES_MAX, HoldingScope, counted, counted_for},
@@ -126,8 +126,7 @@ impl ApplyContext<'_> {
     /// Returns true if the role exceeds its limit for one of these resources.
     fn is_over(&self, top: &str, amounts: &Quantities) -> bool {
         let allocation_settings = &self.state.allocation_settings;
-        let (Some(quota), Some(consumed)) =
-            (allocation_settings.quotas.get(top), allocation_settings.consumed.get(top))
+        let (Some(quota), Some(consumed)) = (allocation_settings.quotas.get(top), self.state.consumed(top))
         else {
             return false;
         };
@@ -231,11 +230,10 @@ impl ApplyContext<'_> {
         };
 
         let amounts = counted_for(role, wanted);
-        let consumed = allocation_settings.consumed.get(role.top_level());
+        let consumed = self.state.consumed(role.top_level()).unwrap_or_default();
         let exceeds = quota.limits().iter().any(|(kind, limit)| {
             let more = amounts.get(kind);
-            let present = consumed.map_or(Scalar::ZERO, |consumed| consumed.get(kind));
-            !more.is_zero() && present.saturating_add(more) > limit
+            !more.is_zero() && consumed.get(kind).saturating_add(more) > limit
         });
         if exceeds { Err(OfferRefusal::Quota) } else { Ok(()) }
     }

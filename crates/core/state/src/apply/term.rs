@@ -6,7 +6,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{BeginTerm, EventsDelivered, RecordLeaderless, SetLevel},
-    machine::{MASTER_EVENTS_MAX, TERM_STARTS_MAX},
+    machine::{LEVEL_2, MASTER_EVENTS_MAX, TERM_STARTS_MAX},
     model::{Connection, MasterEvent, TermStart},
     outcome::{CommandRejection, Outcome},
 };
@@ -76,7 +76,10 @@ impl ApplyContext<'_> {
         if c.level <= self.state.meta.level {
             return Err(CommandRejection::StaleLevel);
         }
-        self.state.meta.level = c.level;
+        let earlier = std::mem::replace(&mut self.state.meta.level, c.level);
+        if earlier < LEVEL_2 {
+            self.leave_level_1();
+        }
         Ok(Outcome::Done)
     }
 

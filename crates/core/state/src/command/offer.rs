@@ -100,9 +100,9 @@ pub struct DeclineOffers {
 /// See [`Command::RecordWaits`](super::Command::RecordWaits). Unknown frameworks are ignored.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct RecordWaits {
-    /// The waits that have changed; `None` for those that have ended.
+    /// The frameworks whose waits have changed, each with all its waits.
     #[n(0)]
-    pub waits: Vec<(FrameworkId, Role, Option<Wait>)>,
+    pub waits: Vec<(FrameworkId, Vec<Wait>)>,
 }
 
 /// See [`Command::RescindOffers`](super::Command::RescindOffers). Offers that no longer exist are ignored.

@@ -218,21 +218,22 @@ pub enum OfferRequest {
     /// No offers.
     #[n(0)]
     Suppress,
-    /// Offers that fit these rules, also declined ones. The number identifies the request.
+    /// Offers that fit these rules, also declined ones. The number identifies the request. The demand of the
+    /// jobs and those of the services follow.
     #[n(1)]
-    Revive(#[n(0)] u64, #[n(1)] OfferRules, #[n(2)] Option<Box<SlotDemand>>),
+    Revive(#[n(0)] u64, #[n(1)] OfferRules, #[n(2)] Option<Box<SlotDemand>>, #[n(3)] Option<Vec<SlotDemand>>),
 }
 
-/// The waiting slot that determines a stack's order within its role, and its hold.
+/// The room for which some equal slots wait.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
 pub struct SlotDemand {
     /// Name of the service.
     #[n(0)]
     pub service: String,
-    /// The slot.
+    /// The first of the slots.
     #[n(1)]
     pub slot: SlotId,
-    /// The room that the slot needs.
+    /// The room that they need.
     #[n(2)]
     pub demand: Demand,
 }

@@ -128,8 +128,8 @@ pub struct Agent {
     /// Cluster time of the end of the last silence, or else of the registration.
     #[n(22)]
     pub answers_since: Millis,
-    /// The live instances whose slots have left this agent during its present silence, each with the quota
-    /// that it no longer uses.
+    /// At feature level 1: the live instances whose slots have left this agent during its present silence,
+    /// each with the quota that it no longer uses.
     #[cbor(n(23), default, skip_if = "cbor::is_default")]
     pub(crate) replaced: BTreeMap<TaskKey, (Role, Quantities)>,
 }
@@ -414,7 +414,6 @@ impl Agent {
             hostname: self.spec.hostname.clone(),
             attributes: self.spec.attributes.clone(),
             total: self.total(),
-            replaced: self.replaced.values().cloned().collect(),
             capabilities: self.spec.capabilities,
             active: self.accepts_tasks(),
             region,

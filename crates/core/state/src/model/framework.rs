@@ -7,9 +7,9 @@ use std::{
 
 use imbl::{OrdMap, OrdSet, Vector};
 use mesarch_types::{
-    AgentId, Epoch, ExecutorId, FrameworkCapability, FrameworkId, Millis, OfferId, OperationId,
-    OperationState, Reason, Role, Source, StreamId, TaskId, TaskState, Wait, WallMillis, cbor,
-    view::FrameworkView,
+    AgentId, ClaimId, Demand, Epoch, ExecutorId, FrameworkCapability, FrameworkId, Millis, OfferId,
+    OperationId, OperationState, Reason, Role, Source, StreamId, TaskId, TaskState, Wait, WallMillis, cbor,
+    demand, view::FrameworkView,
 };
 use minicbor::{Decode, Encode};
 
@@ -88,12 +88,17 @@ pub struct Framework {
     /// True if the driver of the newest subscription has aborted.
     #[n(11)]
     pub is_deactivated: bool,
-    /// The demand of a stack that wants offers.
+    /// The demand of a stack's jobs. At feature level 1, it is the only demand of the stack.
     #[n(12)]
     pub demand: Option<Box<SlotDemand>>,
-    /// The leader's last record of the framework's long waits and holds, by role.
     #[cbor(n(13), default, skip_if = "cbor::is_default")]
-    pub waits: BTreeMap<Role, Wait>,
+    pub(crate) waits_of_level_1: BTreeMap<Role, demand::level_1::Wait>,
+    /// The demands of a stack's services.
+    #[cbor(n(14), default, skip_if = "cbor::is_default")]
+    pub service_demands: Vec<SlotDemand>,
+    /// The leader's last record of the framework's long waits and holds.
+    #[cbor(n(15), default, skip_if = "cbor::is_default")]
+    pub waits: Vec<Wait>,
 }
 
 /// Connection state of a framework.
@@ -184,6 +189,29 @@ impl Framework {
     /// Returns true if the framework wants offers for `role` now.
     pub fn wants(&self, role: &Role) -> bool {
         self.is_active() && self.spec.roles.contains(role) && !self.suppressed.contains(role)
+    }
+
+    /// All demands of a stack.
+    pub fn demands(&self) -> impl Iterator<Item = &SlotDemand> {
+        self.service_demands.iter().chain(self.demand.as_deref())
+    }
+
+    /// The demands of a stack by their ids.
+    pub fn claims(&self) -> BTreeMap<ClaimId, Demand> {
+        let mut claims = BTreeMap::new();
+        for SlotDemand { service, demand, .. } in self.demands() {
+            let mut id = ClaimId { kind: demand.kind, service: service.clone(), position: 0 };
+            while claims.contains_key(&id) {
+                id.position += 1;
+            }
+            claims.insert(id, demand.clone());
+        }
+        claims
+    }
+
+    /// The recorded waits of a stack's service or job.
+    pub fn waits_of<'a>(&'a self, service: &str) -> impl Iterator<Item = &'a Wait> {
+        self.waits.iter().filter(move |wait| wait.claim.service == service)
     }
 
     /// The framework's data for the allocator.

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use bytes::Bytes;
 use mesarch_proto::fields;
 use mesarch_types::{
-    AgentId, Epoch, FrameworkId, LaunchId, OfferId, Reason, Role, Source, TaskId, TaskState, UpdateUuid,
-    WallMillis, cbor, digest::task_hash, resource::Resources,
+    AgentId, Epoch, FrameworkId, LaunchId, Millis, OfferId, Reason, Role, Source, TaskId, TaskState,
+    UpdateUuid, WallMillis, cbor, digest::task_hash, resource::Resources,
 };
 use minicbor::{Decode, Encode};
 
@@ -68,6 +68,9 @@ pub struct Task {
     /// The last OOM kills in the task, oldest first.
     #[cbor(n(13), default, skip_if = "cbor::is_default")]
     pub oom_events: Vec<OomEvent>,
+    /// Cluster time of the launch. `None` for a task from feature level 1, or from an agent's inventory.
+    #[n(14)]
+    pub launched_at: Option<Millis>,
 }
 
 /// Processes of a task that the kernel has killed for lack of memory between two reports of the agent.
@@ -215,6 +218,12 @@ pub struct Report {
 }
 
 impl Task {
+    /// The task's `max_completion_time`.
+    pub fn time_limit(&self) -> Option<Millis> {
+        let limit = fields::TaskInfo(&self.spec.info).max_completion_time()?;
+        Some(Millis(limit.nanoseconds.unsigned_abs() / 1_000_000))
+    }
+
     /// Key of the task in the state.
     pub fn key(&self) -> TaskKey {
         (self.framework.clone(), self.spec.id.clone())
@@ -338,6 +347,9 @@ pub struct Executor {
     /// Set if the executor is being preempted. See [`Task::preemption`].
     #[cbor(n(5), with = "cbor")]
     pub preemption: Option<Arc<str>>,
+    /// Cluster time of its first launch. See [`Task::launched_at`].
+    #[n(6)]
+    pub launched_at: Option<Millis>,
     /// The executor's tasks in the task table.
     #[cbor(skip)]
     pub tasks: BTreeSet<TaskId>,

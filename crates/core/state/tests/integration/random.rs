@@ -152,7 +152,7 @@ impl Fold {
             | Change::Revived { .. }
             | Change::Audited(_)
             | Change::Stack(_)
-            | Change::PlaceLeft
+            | Change::QuotaAdjusted { .. }
             | Change::AllocationSettings => {}
         }
     }
@@ -221,7 +221,7 @@ fn kind(command: &Command) -> &'static str {
         Command::AcceptOffers(_) => "AcceptOffers",
         Command::DeclineOffers(_) => "DeclineOffers",
         Command::RescindOffers(_) => "RescindOffers",
-        Command::RecordWaits(_) => "RecordWaits",
+        Command::RecordWaits(_) | Command::RecordWaitsOfLevel1(_) => "RecordWaits",
         Command::RecordUpdates(_) => "RecordUpdates",
         Command::AcknowledgeUpdates(_) => "AcknowledgeUpdates",
         Command::AgentForgot(_) => "AgentForgot",
@@ -511,7 +511,7 @@ proptest! {
             let before = driver.state.clone();
             driver.apply(command);
             for quota in driver.state.quotas() {
-                let consumed = |state: &State| state.consumed(quota.role()).cloned().unwrap_or_default();
+                let consumed = |state: &State| state.consumed(quota.role().as_str()).unwrap_or_default();
                 let before = consumed(&before);
                 let after = consumed(&driver.state);
                 for (kind, limit) in quota.limits().iter() {

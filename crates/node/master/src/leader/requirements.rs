@@ -77,6 +77,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::ExpireFailover(_)
         | Command::RescindOffers(_)
         | Command::RecordWaits(_)
+        | Command::RecordWaitsOfLevel1(_)
         | Command::AgentForgot(_)
         | Command::ExecutorExited(_)
         | Command::ResourcesStored(_)

@@ -171,7 +171,6 @@ fn agent(id: &AgentId, total: &Resources) -> AgentView {
         hostname: id.as_str().into(),
         attributes: [].into(),
         total: total.clone(),
-        replaced: Vec::new(),
         capabilities: AgentCapabilities::all(),
         active: true,
         region: None,

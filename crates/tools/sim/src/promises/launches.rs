@@ -18,10 +18,9 @@ use super::{
 use crate::{convert::SlotName, invariants::Violation, stacks::has_services, world::World};
 
 const LIMITS_HOLD: &str = "no launch of new work takes a team above its limit";
-pub(super) const SLOTS_KEEP_THEIR_QUOTA: &str = "no new work gets the quota of an owed slot";
-pub(super) const RETURNED_PLACE_NEEDS_QUOTA: &str =
-    "a job needs quota for its place on an agent that has returned";
-pub(super) const ROOM_GOES_TO_SLOTS: &str = "no later work gets the only room of a waiting slot";
+const SLOTS_KEEP_THEIR_QUOTA: &str = "no new work gets the quota of an owed slot";
+const RETURNED_PLACE_NEEDS_QUOTA: &str = "a job needs quota for its place on an agent that has returned";
+const ROOM_GOES_TO_SLOTS: &str = "no later work gets the only room of a waiting slot";
 
 /// Time after a change of the quotas or of the agents in which older offers may still be used.
 const SETTLE_TIME: Millis = Millis::from_secs(30);

@@ -12,6 +12,7 @@
 //! A promise is split by the obstacle that should not count, such as the team's limit. A known fault then
 //! sets aside only its own case.
 
+mod backfill;
 mod launches;
 mod replacements;
 mod room;
@@ -47,22 +48,8 @@ use crate::{
 /// Each has a scenario in `tests/findings` that must violate it. The commit that repairs a fault removes its
 /// promise from this list, and keeps the scenario.
 pub const SET_ASIDE: &[&str] = &[
-    launches::ROOM_GOES_TO_SLOTS,
-    launches::RETURNED_PLACE_NEEDS_QUOTA,
-    launches::SLOTS_KEEP_THEIR_QUOTA,
-    slots::OWED_SLOT_IGNORES_LIMIT,
-    slots::SLOT_WITH_QUOTA_STARTS_AT_ONCE,
-    slots::SLOT_IGNORES_SIBLINGS,
-    slots::SLOT_PASSES_HOLDS,
-    replacements::UPDATE_IGNORES_LIMIT,
-    replacements::DRAIN_IGNORES_LIMIT,
     slots::HUNG_FRAMEWORKS_DELAY_LITTLE,
-    slots::OFFERS_LEAVE_HEADROOM,
-    starvation::PORT_IS_HELD,
-    work::HOLD_ENDS,
-    work::HOPELESS_HOLDS_YIELD,
     status::GOOD_MOMENT_HIDES_NOTHING,
-    status::TAKEN_PORT_IS_NAMED,
     status::PREDECESSOR_EXISTS,
     invariants::ONE_WRITER_AFTER_REMOVAL,
     world::INDEX_MATCHES_AFTER_RESTORE,
@@ -77,6 +64,7 @@ pub(crate) struct Promises {
     /// The start of each condition that held in the last snapshot, by the hash of its subject.
     conditions: BTreeMap<u64, Millis>,
     launches: launches::Launches,
+    backfill: backfill::ExpectedStarts,
     /// The time of the last fault or request.
     last_disturbance: Millis,
     /// True if a deadline runs that may outlast the usual time without faults.
@@ -168,6 +156,8 @@ impl World {
         status::check(&snapshot, &mut deadlines);
         let summary = launches::SnapshotSummary::of(&snapshot, overdue, &mut deadlines);
 
+        let expected_starts = backfill::ExpectedStarts::of(&snapshot);
+
         let is_new = |hold: &&snapshot::Hold<'_>| {
             deadlines.elapsed(("hold", hold.framework, hold.since)) == Millis::ZERO
         };
@@ -177,6 +167,7 @@ impl World {
         }
 
         self.promises.launches.last = summary;
+        self.promises.backfill = expected_starts;
         self.promises.needs_more_calm = deadlines.needs_more_calm;
         self.promises.conditions = deadlines.running;
         self.report_broken_promises(deadlines.violations);
@@ -189,7 +180,8 @@ impl World {
             self.watch.note(invariants::check_gangs(&self.master.state, &self.works, step));
         }
 
-        let violations = launches::check(self, command, outcome);
+        let mut violations = launches::check(self, command, outcome);
+        violations.extend(backfill::check(self, command, outcome));
         self.report_broken_promises(violations);
     }
 

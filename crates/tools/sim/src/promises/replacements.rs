@@ -12,9 +12,9 @@ use super::{
 };
 
 const ROLLOUT_PROCEEDS: &str = "a rollout with room and healthy instances proceeds";
-pub(super) const UPDATE_IGNORES_LIMIT: &str = "an update that has begun does not wait for its team's limit";
+const UPDATE_IGNORES_LIMIT: &str = "an update that has begun does not wait for its team's limit";
 const DRAIN_PROCEEDS: &str = "a drain with room and healthy instances proceeds";
-pub(super) const DRAIN_IGNORES_LIMIT: &str = "a drain does not wait for a team's limit";
+const DRAIN_IGNORES_LIMIT: &str = "a drain does not wait for a team's limit";
 
 /// The time for one step: offers expire, an instance becomes stable, and another one stops.
 const STEP_SECONDS: u64 = 50;

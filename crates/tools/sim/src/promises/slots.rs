@@ -10,12 +10,11 @@ use super::{
 use crate::{scenario::OfferAnswer, scheduler::Scheduler};
 
 const SLOT_STARTS: &str = "an empty slot with room starts";
-pub(super) const OWED_SLOT_IGNORES_LIMIT: &str = "no owed slot waits for its team's limit";
-pub(super) const SLOT_WITH_QUOTA_STARTS_AT_ONCE: &str = "an empty slot with room and quota starts within 3 s";
-pub(super) const SLOT_IGNORES_SIBLINGS: &str = "no slot waits for another slot of its stack that has no room";
-pub(super) const SLOT_PASSES_HOLDS: &str = "no slot waits behind the hold of a job that comes later";
-pub(super) const OFFERS_LEAVE_HEADROOM: &str =
-    "no work waits because offers elsewhere take all that guarantees leave";
+const OWED_SLOT_IGNORES_LIMIT: &str = "no owed slot waits for its team's limit";
+const SLOT_WITH_QUOTA_STARTS_AT_ONCE: &str = "an empty slot with room and quota starts within 3 s";
+const SLOT_IGNORES_SIBLINGS: &str = "no slot waits for another slot of its stack that has no room";
+const SLOT_PASSES_HOLDS: &str = "no slot waits behind the hold of a job that comes later";
+const OFFERS_LEAVE_HEADROOM: &str = "no work waits because offers elsewhere take all that guarantees leave";
 pub(super) const HUNG_FRAMEWORKS_DELAY_LITTLE: &str =
     "hung frameworks delay other work by at most two timeouts";
 const LOST_INSTANCE_IS_REPLACED: &str = "the instance of a lost agent is replaced";
@@ -107,9 +106,9 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
     let cpus = slot.size.cpus;
     let all_holds = snapshot.holds_of_others(&slot.stack.framework);
 
-    // An owed slot passes the holds of all jobs, and a new one those of its team.
+    // An owed slot passes all holds, and a new one those of its team's jobs.
     let mut earlier_holds = all_holds.clone();
-    earlier_holds.retain(|hold| hold.is_for_service || !(slot.is_owed || hold.role.top_level() == team));
+    earlier_holds.retain(|hold| !slot.is_owed && (hold.is_for_service || hold.role.top_level() != team));
     let may_start = snapshot.has_room(slot, &earlier_holds)
         && snapshot.guarantees_allow(team, cpus, &earlier_holds)
         && (slot.is_owed || snapshot.limit_allows(team, cpus, &earlier_holds));

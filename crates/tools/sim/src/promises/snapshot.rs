@@ -14,7 +14,7 @@ use mesarch_types::{
 };
 
 use super::room::{Size, has_port};
-use crate::{convert::SlotName, host::Host, stacks::has_services, world::World};
+use crate::{convert::SlotName, host::Host, scenario::Work, stacks::has_services, world::World};
 
 pub(super) struct Snapshot<'a> {
     pub(super) world: &'a World,
@@ -54,6 +54,7 @@ pub(super) struct Occupant<'a> {
     pub(super) age: Millis,
     /// The longest time for which it runs; `None` if it outlasts the simulation.
     pub(super) run_time: Option<Millis>,
+    time_limit: Option<Millis>,
 }
 
 pub(super) struct SlotFacts<'a> {
@@ -214,7 +215,24 @@ impl<'a> Snapshot<'a> {
     /// The most that a team is charged under any rules, without holds and offers.
     pub(super) fn greatest_use(&self, team: &str) -> i64 {
         let occupied: i64 = self.occupants_of(team).map(|(_, occupant)| occupant.size.cpus).sum();
-        occupied + self.reserved_cpus(team, |_| true) + self.displaced_cpus(team)
+        occupied + self.reserved_cpus(team, |_| true) + self.kept_cpus(team)
+    }
+
+    /// The most that the services of a team own beyond what they have on agents that the masters hear.
+    fn kept_cpus(&self, team: &str) -> i64 {
+        let mut kept = 0;
+        for slots in self.services().filter(|slots| slots[0].team() == team) {
+            let granted: i64 = slots.iter().map(|slot| slot.record.granted().get("cpus").0).sum();
+            let spare = slots[0].service.rollout.peak_charge.get("cpus").0 - granted;
+
+            let is_displaced = |slot: &&SlotFacts<'a>| {
+                let agent = slot.record.place.as_ref().and_then(|place| self.agent(&place.agent));
+                agent.is_none_or(|agent| agent.record.silence.is_some())
+            };
+            let displaced = slots.iter().filter(is_displaced).map(|slot| slot.record.granted().get("cpus").0);
+            kept += spare.max(0) + displaced.sum::<i64>();
+        }
+        kept
     }
 
     pub(super) fn offered_cpus(&self) -> i64 {
@@ -307,6 +325,11 @@ impl<'a> AgentFacts<'a> {
 /// The longest run time of a framework's tasks; `None` if they outlast the simulation.
 fn run_time(world: &World, framework: &FrameworkId) -> Option<Millis> {
     match world.works.get(framework) {
+        Some(work)
+            if work.timeout_seconds.is_some_and(|limit| limit < work.seconds.1.min(ENDLESS_SECONDS)) =>
+        {
+            work.time_limit().map(|limit| limit.saturating_add(Millis::from_secs(work.stop_seconds)))
+        }
         Some(work) if work.seconds.1 >= ENDLESS_SECONDS => None,
         Some(work) => Some(Millis::from_secs(work.seconds.1)),
         None if world.master.state.stack_of(framework).is_some_and(|stack| has_services(stack)) => None,
@@ -319,7 +342,17 @@ fn occupants<'a>(world: &'a World, agent: &'a Agent) -> Vec<Occupant<'a>> {
     let occupant = |framework: &FrameworkId, role, resources, index| {
         let run_time = run_time(world, framework);
         let age = world.now.saturating_sub(world.master.entry_time(index));
-        Occupant { role, size: Size::unreserved(resources), resources, task: None, slot: None, age, run_time }
+        let time_limit = world.works.get(framework).and_then(Work::time_limit);
+        Occupant {
+            role,
+            size: Size::unreserved(resources),
+            resources,
+            task: None,
+            slot: None,
+            age,
+            run_time,
+            time_limit,
+        }
     };
 
     let mut occupants = Vec::new();
@@ -369,7 +402,20 @@ fn add_vacancy<'a>(agents: &mut [AgentFacts<'a>], stack: &'a Stack, name: SlotNa
         slot: has_services(stack).then_some(name),
         age: Millis::ZERO,
         run_time: None,
+        time_limit: None,
     });
+}
+
+impl Occupant<'_> {
+    /// The time for which the masters expect regular work to go on; `None` for a service or a vacant place.
+    pub(super) fn remaining(&self) -> Option<Millis> {
+        let is_vacancy = self.task.is_none() && self.age == Millis::ZERO;
+        if self.slot.is_some() || is_vacancy || self.role.is_preemptible() {
+            return None;
+        }
+
+        Some(self.time_limit.map_or(self.age, |limit| self.age.min(Millis(limit.0.abs_diff(self.age.0)))))
+    }
 }
 
 impl<'a> SlotFacts<'a> {
@@ -477,13 +523,12 @@ impl Hold<'_> {
 fn holds(state: &State) -> Vec<Hold<'_>> {
     let mut holds = Vec::new();
     for framework in state.frameworks() {
-        for (role, wait) in &framework.waits {
+        for wait in &framework.waits {
             holds.extend(wait.hold.as_ref().map(|hold| Hold {
                 framework: &framework.id,
-                role,
+                role: &wait.role,
                 precedence: hold.precedence,
-                is_for_service:
-                    framework.demand.as_ref().is_some_and(|slot| slot.demand.kind != DemandKind::Job),
+                is_for_service: wait.claim.kind != DemandKind::Job,
                 places: &hold.places,
                 size: Size::of(&wait.size),
                 waits_since: wait.since,

@@ -10,7 +10,7 @@ use super::{
 };
 
 const NOBODY_STARVES: &str = "small tasks do not starve a large one";
-pub(super) const PORT_IS_HELD: &str = "tasks with any port do not starve a service with a fixed one";
+const PORT_IS_HELD: &str = "tasks with any port do not starve a service with a fixed one";
 
 /// A slot, a job or a framework that waits for regular resources.
 struct Waiter<'a> {

@@ -27,7 +27,7 @@ pub(super) const GOOD_MOMENT_HIDES_NOTHING: &str = "one good moment does not hid
 const OUTAGE_IS_NAMED: &str = "status names each service that has been down for a minute";
 const STUCK_DRAIN_IS_NAMED: &str = "status names each drain that has been stuck for a minute";
 const REASON_IS_TRUE: &str = "the reason of a wait is true";
-pub(super) const TAKEN_PORT_IS_NAMED: &str = "a slot that lacks only its port says so";
+const TAKEN_PORT_IS_NAMED: &str = "a slot that lacks only its port says so";
 pub(super) const PREDECESSOR_EXISTS: &str = "a slot waits only for a predecessor that exists";
 
 /// A minute, and the time in which the masters notice a silent agent.

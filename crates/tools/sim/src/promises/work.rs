@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use mesarch_state::model::stack::{Slot, SlotId};
-use mesarch_types::{FrameworkId, Millis, Role};
+use mesarch_types::{FrameworkId, HoldPrecedence, Millis, Role};
 
 use super::{
     Deadlines,
+    backfill::time_until_start,
     room::Size,
     slots::{is_stated_delay, obstacle_in_offers},
     snapshot::{AgentFacts, Hold, Occupant, Snapshot},
@@ -15,14 +16,18 @@ use crate::scenario::{OfferAnswer, Work};
 
 const WORK_STARTS: &str = "all work that fits starts";
 const HOLD_STAYS_WITHIN_LIMIT: &str = "a hold keeps no more idle than its team's unused limit";
-pub(super) const HOPELESS_HOLDS_YIELD: &str = "a hold that waits for old tasks keeps no room idle";
-pub(super) const HOLD_ENDS: &str = "a hold ends within three times the wait before it";
+const HOPELESS_HOLDS_YIELD: &str = "a hold that waits for old tasks keeps no room idle";
+const HOLD_ENDS: &str = "a hold ends within three times the wait before it";
+const SHORT_JOBS_BACKFILL: &str =
+    "a job whose time limit ends before the expected start of a hold uses its room";
 const LAUNCH_ARRIVES: &str = "each launch reaches its agent";
 
 /// The deadline for work that fits.
 const START_SECONDS: u64 = 60;
 /// The least time for which a hold may wait for a task.
 const PATIENCE_MIN: Millis = Millis::from_secs(60);
+/// The grace period of a task, and the uncertainty of ages.
+const BACKFILL_MARGIN: Millis = Millis::from_secs(5);
 /// An agent keeps a launch back for up to a minute while victims end.
 const ARRIVAL_SECONDS: u64 = 90;
 /// The rank of a gang waits for victims until its start deadline, which grows with each attempt.
@@ -153,11 +158,15 @@ fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut D
             .iter()
             .any(|whole| whole.framework == hold.framework && has_suitable_agents(snapshot, whole))
     });
-    if !claim.may_start(snapshot, &promising) {
+    let mut binding = promising.clone();
+    binding.retain(|hold| !ends_before_start(snapshot, claim, hold));
+    if !claim.may_start(snapshot, &binding) {
         return;
     }
 
-    let promise = if !claim.may_start(snapshot, &within_limit) {
+    let promise = if !claim.may_start(snapshot, &promising) {
+        SHORT_JOBS_BACKFILL
+    } else if !claim.may_start(snapshot, &within_limit) {
         HOPELESS_HOLDS_YIELD
     } else if !claim.may_start(snapshot, &all_holds) {
         HOLD_STAYS_WITHIN_LIMIT
@@ -166,6 +175,14 @@ fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut D
     };
     let newest_launch = snapshot.world.promises.launches.newest_index(claim.framework);
     deadlines.expect(promise, START_SECONDS, claim.work.name, newest_launch);
+}
+
+/// Returns true if a job's task that starts now ends well before the hold of new work expects to start.
+fn ends_before_start(snapshot: &Snapshot<'_>, claim: &Claim<'_>, hold: &Hold<'_>) -> bool {
+    let Some((limit, until_start)) = claim.work.time_limit().zip(time_until_start(snapshot, hold)) else {
+        return false;
+    };
+    hold.precedence != HoldPrecedence::Owed && limit.saturating_add(BACKFILL_MARGIN) <= until_start
 }
 
 /// Returns the part of a hold that may keep room idle.
@@ -185,9 +202,8 @@ fn cap_at_unused_limit<'a>(snapshot: &Snapshot<'_>, hold: &Hold<'a>) -> Option<H
 fn has_suitable_agents(snapshot: &Snapshot<'_>, hold: &Hold<'_>) -> bool {
     let waited = snapshot.world.cluster_time().saturating_sub(hold.waits_since);
     let patience = Millis(waited.0 / 2).max(PATIENCE_MIN);
-    let ends_in_time = |occupant: &Occupant<'_>| {
-        !occupant.role.is_preemptible() && occupant.slot.is_none() && occupant.age <= patience
-    };
+    let ends_in_time =
+        |occupant: &Occupant<'_>| occupant.remaining().is_some_and(|remaining| remaining <= patience);
 
     let mut agents = hold.places.iter().filter_map(|id| snapshot.agent(id));
     agents.all(|agent| (agent.free + agent.occupied(ends_in_time)).contains(hold.claim_on(&agent.record.id)))

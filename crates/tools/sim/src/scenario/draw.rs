@@ -216,7 +216,12 @@ impl Draw {
         let is_preemptible = rng.chance(20);
         let role = if is_preemptible { rng.pick(&PREEMPTIBLE_ROLES) } else { rng.pick(&REGULAR_ROLES) };
 
-        let job = Work { attempts: Some(ATTEMPTS), ..Work::job(name, role) };
+        let job = Work {
+            attempts: Some(ATTEMPTS),
+            timeout_seconds: rng.pick(&[None, None, None, Some(10), Some(25), Some(45), Some(10_000)]),
+            user: rng.pick(&["", "", "ann"]),
+            ..Work::job(name, role)
+        };
         let kind = match rng.between(0, 100) {
             0..20 => Work { is_gang: true, tasks: rng.pick(&[2, 2, 3]), ..job },
             20..55 => Work { tasks: rng.pick(&[1, 1, 3, 30]), ..job },

@@ -2,7 +2,7 @@
 
 use mesarch_proto::stack as pb;
 use mesarch_state::{command::ExecutorSpec, model::stack::Revision};
-use mesarch_types::{Quantities, Resources, Scalar};
+use mesarch_types::{Millis, Quantities, Resources, Scalar};
 use serde::{Deserialize, Serialize};
 
 use super::{Service, compile, is_default};
@@ -43,12 +43,18 @@ pub struct Work {
     /// Stacks only: `restart_policy.delay`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restart_delay_seconds: Option<u64>,
+    /// Services only: true if the stack also has a job of the same size, which its deploy awaits.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_migration: bool,
     /// Jobs only: `max_attempts`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub attempts: Option<u32>,
     /// Jobs only: `timeout`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub timeout_seconds: Option<u64>,
+    /// Jobs only: the user who submits the job.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub user: &'static str,
     /// Jobs only: true if the tasks start and stop together.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_gang: bool,
@@ -108,8 +114,10 @@ impl Work {
             stop_seconds: 0,
             survives_sigkill: false,
             restart_delay_seconds: None,
+            has_migration: false,
             attempts: None,
             timeout_seconds: None,
+            user: "",
             is_gang: false,
             declares_size: true,
             has_port: false,
@@ -143,6 +151,10 @@ impl Work {
 
     pub(crate) fn is_stream(&self) -> bool {
         self.tasks == u32::MAX
+    }
+
+    pub(crate) fn time_limit(&self) -> Option<Millis> {
+        self.timeout_seconds.map(Millis::from_secs)
     }
 
     pub(crate) fn executor_resources(&self) -> Resources {
@@ -184,6 +196,12 @@ impl Work {
             timeout_ms: self.timeout_seconds.map(|seconds| seconds * 1000),
             ..Default::default()
         };
-        compile(&[pb::Service { job: self.is_job().then_some(job), ..service.definition() }])
+
+        let mut definitions = vec![pb::Service { job: self.is_job().then_some(job), ..service.definition() }];
+        if self.has_migration {
+            let migration = Service { name: "migration", ..service }.definition();
+            definitions.push(pb::Service { job: Some(pb::Job::default()), ..migration });
+        }
+        Revision { author: self.user.to_owned(), ..compile(&definitions) }
     }
 }

@@ -32,7 +32,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("security", &[]),
     ("oidc", &["types", "security"]),
     ("routes", &["proto"]),
-    ("allocator", &["types"]),
+    ("allocator", &["fault-injection", "types"]),
     ("state", &["fault-injection", "types", "proto"]),
     ("leader-core", &["fault-injection", "types", "allocator", "state"]),
     ("agent-core", &["fault-injection", "types"]),

@@ -40,6 +40,8 @@ struct WaitingWork<'a> {
     tasks: Option<u32>,
     /// True if the tasks start only together.
     is_gang: bool,
+    /// True if the slots own their quota.
+    is_owed: bool,
     size: Quantities,
     /// The agents that the stack's demand names for this work.
     agents: Option<&'a BTreeSet<AgentId>>,
@@ -75,7 +77,6 @@ pub(super) fn entries(state: &State, allocation: &AllocationHealth, headroom: &H
             resources: quantities(&work.size),
             cause: cause.into(),
             reason,
-            expired_holds: work.record.map_or(0, |wait| wait.expired_holds),
             ..QueueEntry::default()
         };
         let agents = work.agents.filter(|agents| agents.len() <= COMPARED_AGENTS_MAX).cloned();
@@ -121,9 +122,9 @@ fn of_slots<'a>(
     }
 
     let framework = state.framework(&stack.framework)?;
-    let declared =
-        framework.demand.as_deref().filter(|demand| demand.service == name && demand.slot.run == number);
-    let record = declared.and(framework.waits.get(&stack.role));
+    let declared = framework.demands().find(|demand| demand.service == name && demand.slot.run == number);
+    let records = framework.waits_of(name).filter(|_| declared.is_some());
+    let record = records.min_by_key(|wait| (wait.hold.is_none(), wait.since));
     let since = match run {
         Some(run) if run.is_queued() => run.start_time,
         _ => {
@@ -145,6 +146,7 @@ fn of_slots<'a>(
         since,
         tasks: Some(tasks),
         is_gang: run.is_some_and(|run| run.tasks.is_gang),
+        is_owed: declared.is_some_and(|declared| declared.demand.kind.is_owed()),
         size: spec.template.resources.clone(),
         agents: declared.and_then(|declared| declared.demand.agents.as_ref()),
         reason: waits.iter().map(|(reason, _)| *reason).max_by_key(|reason| reason.severity()),
@@ -159,7 +161,7 @@ fn of_framework<'a>(
     role: &'a Role,
 ) -> Option<WaitingWork<'a>> {
     // Until a new leader reports, the records of its predecessor apply.
-    let record = framework.waits.get(role);
+    let record = framework.waits.iter().find(|wait| wait.role == *role);
     let since = if allocation.order.is_some() {
         Millis(allocation.waits_of(framework.id.as_str()).find(|wait| wait.role == role.as_str())?.since_ms)
     } else {
@@ -176,6 +178,7 @@ fn of_framework<'a>(
         since: state.wall_time(since),
         tasks: None,
         is_gang: false,
+        is_owed: false,
         size: size.cloned().unwrap_or_default(),
         agents: None,
         reason: None,
@@ -224,11 +227,12 @@ fn obstacle(state: &State, work: &WaitingWork<'_>, fits_an_agent: bool) -> Optio
 
     // A stack declares a demand only if an agent that matches its placement is large enough. A gang has a
     // reason of its own for that.
-    let lacks_demand = !work.is_gang && work.reason == Some(Resources) && work.framework.demand.is_none();
+    let lacks_demand =
+        !work.is_gang && work.reason == Some(Resources) && work.framework.demands().next().is_none();
     if !fits_an_agent || lacks_demand {
         return Some("no matching agent is large enough".to_owned());
     }
-    if work.exceeds_limit(state, &Quantities::default()) {
+    if !work.is_owed && work.exceeds_limit(state, &Quantities::default()) {
         return Some("one task exceeds the quota limit of the role".to_owned());
     }
     None
@@ -240,8 +244,8 @@ fn shortage(state: &State, work: &WaitingWork<'_>, headroom: &Headroom) -> (Caus
         return (Cause::Hold, "room is held for it until enough tasks have ended".to_owned());
     }
 
-    let consumed = state.consumed(&Role::from(work.role.top_level()));
-    let is_at_limit = consumed.is_some_and(|consumed| work.exceeds_limit(state, consumed));
+    let consumed = state.consumed(work.role.top_level());
+    let is_at_limit = !work.is_owed && consumed.is_some_and(|consumed| work.exceeds_limit(state, &consumed));
     if is_at_limit || work.reason == Some(WaitReason::Quota) {
         return (Cause::Quota, WaitReason::Quota.to_string());
     }
@@ -254,8 +258,5 @@ fn shortage(state: &State, work: &WaitingWork<'_>, headroom: &Headroom) -> (Caus
         }
         (reason, _) => reason.to_string(),
     };
-    if work.record.is_some_and(|wait| wait.expired_holds > 0) {
-        return (Cause::Room, format!("{reason}; its hold has expired"));
-    }
     (Cause::Room, reason)
 }

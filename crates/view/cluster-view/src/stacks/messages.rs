@@ -89,17 +89,19 @@ impl StackRow {
     fn guarantee_text(&self, view: &View, service: &ServiceRow, slot: &Slot) -> Option<String> {
         // A hold exists only while the guarantees leave enough, so its owner waits for tasks to end.
         let framework = view.state.framework(&self.stack.framework)?;
-        if framework.waits.get(&self.stack.role).is_some_and(|wait| wait.hold.is_some()) {
+        if framework.waits_of(&service.name).any(|wait| wait.hold.is_some()) {
             return None;
         }
 
         // A stack declares a demand only if an agent is large enough. Otherwise, that is the better reason.
-        let declared = framework.demand.as_deref()?;
+        let declared = framework.demands().find(|slot| *slot.service == *service.name)?;
         let awaits_room = matches!(slot.wait, Some((WaitReason::Offer | WaitReason::Resources, _)));
-        if !awaits_room || *declared.service != *service.name {
+        if !awaits_room {
             return None;
         }
-        view.headroom().shortage(&self.stack.role, &declared.demand.total())
+        let demand = &declared.demand;
+        view.headroom()
+            .shortage(&self.stack.role, &if demand.is_gang() { demand.total() } else { demand.size.clone() })
     }
 
     /// Describes the completed slots of a service. Its dependents may have expected a server.

@@ -76,7 +76,7 @@ impl<'a> EventBuilder<'a> {
             | Change::ExecutorRemoved(_)
             | Change::Audited(_)
             | Change::Stack(_)
-            | Change::PlaceLeft
+            | Change::QuotaAdjusted(..)
             | Change::AllocationSettings => None,
         };
         self.events.extend(event);

@@ -11,13 +11,13 @@ use mesarch_state::{
     model::stack::{ServiceSpec, SlotId, WaitReason},
 };
 use mesarch_types::{
-    Demand, Hold, HoldPrecedence, Millis, Quota, Wait,
+    AgentId, ClaimId, Demand, Hold, HoldPrecedence, Millis, Quota, Wait, WallMillis,
     acl::{Acls, Permissions},
     team::{Rights, Team},
 };
 
 use crate::{
-    cluster::{Browser, Cluster, NOW},
+    cluster::{Browser, Cluster},
     model::{codes, healthy, view_at},
     stacks::{Shop, job},
 };
@@ -88,10 +88,20 @@ fn a_job_is_behind_the_tasks_on_its_agents() {
     shop.act([ServiceAction::StartRun(None)]);
     let demand = Demand { agents: Some([near].into()), ..Demand::one_task("cpus:2".parse().unwrap()) };
     let declared = SlotDemand { service: "web".into(), slot: SlotId::of_task(1, 0), demand };
-    let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared))));
+    let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared)), None));
     shop.step(StepStack { offers, ..Default::default() });
 
     assert_eq!(lines(&browser(&shop.cluster, None, &["shop"])), ["1 shop/web room: tasks of small"]);
+}
+
+fn wait_with_hold(role: &str, places: Vec<AgentId>) -> Wait {
+    Wait {
+        role: role.into(),
+        claim: ClaimId { service: "web".into(), ..ClaimId::default() },
+        size: Default::default(),
+        since: Millis::ZERO,
+        hold: Some(Hold { precedence: HoldPrecedence::Ordinary, places, since: Millis::ZERO }),
+    }
 }
 
 pub(crate) fn guarantee(cluster: &mut Cluster, role: &str, amounts: &str) {
@@ -115,7 +125,7 @@ fn a_job_says_when_the_free_resources_are_kept_for_guarantees() {
         shop.act([ServiceAction::StartRun(None), ServiceAction::SetWait(slot, Some(WaitReason::Offer))]);
         let demand = Demand::one_task("cpus:1".parse().unwrap());
         let declared = SlotDemand { service: "web".into(), slot, demand };
-        let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared))));
+        let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared)), None));
         shop.step(StepStack { offers, ..Default::default() });
 
         let entry = entries(&browser(&shop.cluster, None, &["shop"])).remove(0);
@@ -125,16 +135,8 @@ fn a_job_says_when_the_free_resources_are_kept_for_guarantees() {
             assert_eq!(reason.contains("guarantees of other roles"), is_kept, "{reason}");
         }
 
-        let hold = Hold {
-            precedence: HoldPrecedence::Ordinary,
-            places: Vec::new(),
-            since: Millis::ZERO,
-            missing: Default::default(),
-            gained_at: Millis::ZERO,
-        };
         let stack = shop.cluster.state.stacks().next().unwrap();
-        let wait = Wait { hold: Some(hold), ..Wait::default() };
-        let waits = vec![(stack.framework.clone(), stack.role.clone(), Some(wait))];
+        let waits = vec![(stack.framework.clone(), vec![wait_with_hold(stack.role.as_str(), Vec::new())])];
         shop.cluster.apply(Command::RecordWaits(RecordWaits { waits }));
         let reason = shop.web().slots.remove(0).reason;
         assert!(!reason.contains("guarantees"), "{reason}");
@@ -207,15 +209,17 @@ fn a_gang_waits_for_room_for_all_its_tasks() {
 }
 
 #[test]
-fn a_recorded_wait_needs_no_report_and_its_second_expired_hold_is_a_problem() {
+fn a_recorded_wait_needs_no_report_and_an_old_hold_on_idle_room_is_a_problem() {
     let mut cluster = full_cluster(&[]);
+    let idle = cluster.agent("idle", "z", "cpus:1;mem:1024");
     let large = cluster.framework("large", "u", "web");
-    for (expired_holds, problems) in [(1, vec![]), (2, vec![Code::HoldsExpiring])] {
-        let waits = vec![(large.clone(), "web".into(), Some(Wait { expired_holds, ..Wait::default() }))];
-        cluster.apply(Command::RecordWaits(RecordWaits { waits }));
+    let waits = vec![(large, vec![wait_with_hold("web", vec![idle])])];
+    cluster.apply(Command::RecordWaits(RecordWaits { waits }));
 
-        let view = view_at(&cluster, NOW, &Default::default());
-        assert_eq!(view.queue_entries(&healthy())[0].expired_holds, expired_holds);
+    let since = cluster.state.wall_time(Millis::ZERO).0;
+    for (minutes, problems) in [(59, vec![]), (60, vec![Code::HoldLasting])] {
+        let view = view_at(&cluster, WallMillis(since + minutes * 60_000), &Default::default());
+        assert_eq!(view.queue_entries(&healthy()).len(), 1);
         assert_eq!(codes(&view, &healthy()), problems);
     }
 }

@@ -103,7 +103,7 @@ impl Shop {
         };
         shop.change(StackChange::Create { framework, revision: revision(spec), is_detached_run });
         shop.step(StepStack {
-            offers: Some(OfferRequest::Revive(0, Default::default(), None)),
+            offers: Some(OfferRequest::Revive(0, Default::default(), None, None)),
             ..Default::default()
         });
         shop.act([BeginRollout]);

@@ -130,9 +130,9 @@ fn a_reservation_counts_as_consumption_of_its_role() {
     let quotas = vec![quota.expect("good")];
     world.apply(Command::SetQuota(crate::command::SetQuota { quotas, force: false, must_exist: None }));
     convert(&mut world, &agent, reserve("cpus(eng/web,op):3"));
-    assert_eq!(world.state.consumed(&"eng".into()), Some(&"cpus:3".parse().expect("good")));
+    assert_eq!(world.state.consumed("eng"), Some("cpus:3".parse().expect("good")));
     world.give_up(&agent);
-    assert_eq!(world.state.consumed(&"eng".into()), Some(&Default::default()));
+    assert_eq!(world.state.consumed("eng"), Some(Default::default()));
 }
 
 #[test]

@@ -136,7 +136,7 @@ fn offers_above_the_limit_of_the_top_level_role_are_rejected() {
     ];
     let over = Some(OfferRefusal::Quota);
     assert_eq!(issue(&mut world, items), [None, over, None, None, over]);
-    assert_eq!(world.state.consumed(&role()), Some(&amounts("cpus:3;mem:1024")));
+    assert_eq!(world.state.consumed(role().as_str()), Some(amounts("cpus:3;mem:1024")));
     assert_eq!(world.state.consumption_in_use().get(&role()), None, "offers are not in use");
 }
 

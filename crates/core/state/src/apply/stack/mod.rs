@@ -12,7 +12,6 @@ mod limits;
 mod one_off;
 mod outages;
 mod places;
-mod replaced;
 mod runs;
 mod shutdown_delays;
 mod stalls;
@@ -21,7 +20,7 @@ mod volumes;
 
 use std::sync::Arc;
 
-use mesarch_types::{CommandStamp, TaskId, WallMillis};
+use mesarch_types::{CommandStamp, Quantities, TaskId, WallMillis};
 
 use crate::{
     apply_context::ApplyContext,
@@ -57,6 +56,7 @@ impl ApplyContext<'_> {
         self.settle_anonymous_volumes(&mut stack);
         stack.advance_runs();
         stack.track_outages(self.at.now);
+        self.state.record_peak_charges(&mut stack);
         stack.version = self.epoch();
         let name = stack.name.clone();
         self.state.stacks.insert(name.clone(), Arc::new(stack));
@@ -281,7 +281,17 @@ impl Service {
 
     /// Enters a phase of the rollout. An active phase resets the restart delays.
     fn enter(&mut self, at: CommandStamp, phase: Phase, failure: Option<(u32, String)>) {
-        self.rollout = Rollout { phase, since: at.wall, progress_at: at.now, failure, ..Rollout::default() };
+        // A rollback must not lose the quota of its update.
+        let peak_charge =
+            if phase.is_active() { self.rollout.peak_charge.clone() } else { Quantities::default() };
+        self.rollout = Rollout {
+            phase,
+            since: at.wall,
+            progress_at: at.now,
+            failure,
+            peak_charge,
+            ..Rollout::default()
+        };
         self.rollout.first_run = self.next_run();
         for slot in self.slots_mut() {
             if phase.is_active() {

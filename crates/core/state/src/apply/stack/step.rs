@@ -12,10 +12,11 @@ use std::{
 use mesarch_fault_injection::{Fault, on};
 use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::TaskInfo;
-use mesarch_types::{AgentId, CommandStamp, Millis, OfferId, Resources, TaskId, WallMillis};
+use mesarch_types::{AgentId, CommandStamp, Millis, OfferId, Quantities, Resources, TaskId, WallMillis};
 use prost::Message;
 
 use crate::{
+    LEVEL_2,
     apply::accept::OfferedResources,
     apply_context::ApplyContext,
     change::Change,
@@ -262,6 +263,13 @@ impl ApplyContext<'_> {
         if was_ready {
             service.rollout.progress_at = kill_at;
         }
+        // Holds rely on the time limit, so the next attempt must queue again.
+        if reason == StopReason::TimeLimit
+            && self.state.level() >= LEVEL_2
+            && let Some(slot) = service.slot_mut(instance.slot)
+        {
+            slot.place = None;
+        }
 
         let text = format!("stopping, because {reason}");
         stack.record_instance(self.at, EventKind::Stopping, task, &host, &text);
@@ -315,13 +323,12 @@ impl ApplyContext<'_> {
         for PlaceChange { service, slot, place, successor } in places {
             let record =
                 stack.service_mut(&service).and_then(|service| service.slot_mut(slot)).ok_or(UNKNOWN)?;
+            let keeps_quota = place.is_none() && slot.run == 0 && self.state.level() >= LEVEL_2;
+            record.lost_size = if keeps_quota { record.granted() } else { Quantities::default() };
             record.place = if record.is_complete { None } else { place.clone() };
 
             // `put_stack` releases the vacancy of a slot without a place.
-            let Some(place) = place else {
-                self.change(Change::PlaceLeft);
-                continue;
-            };
+            let Some(place) = place else { continue };
             if let Some(spec) = successor.and_then(|revision| stack.spec(&service, revision)) {
                 require(self.plan_volumes(stack, spec, &place.agent), ELSEWHERE)?;
             }
@@ -451,24 +458,31 @@ impl ApplyContext<'_> {
         let surplus = held.unwrap_or_default().saturating_sub(&resources);
         slot.place =
             Some(Place { agent: instance.agent.clone(), resources: resources.saturating_add(&surplus) });
+        slot.lost_size = Quantities::default();
         slot.wait = None;
         service.instances.insert(id.clone(), Arc::new(instance));
         Ok(TaskSpec { id, info: instructions.attach(info.encode_to_vec().into()), resources, executor: None })
     }
 
-    fn declare_demand(&mut self, stack: &Stack, demand: Option<Box<SlotDemand>>) {
+    fn declare_demands(
+        &mut self,
+        stack: &Stack,
+        demand: Option<Box<SlotDemand>>,
+        of_services: Vec<SlotDemand>,
+    ) {
         if let Some(demand) = &demand {
             self.mark_replaced(stack, &demand.service, demand.slot);
         }
         if let Some(framework) = self.framework_mut(&stack.framework) {
             framework.demand = demand;
+            framework.service_demands = of_services;
         }
     }
 
     fn request_offers(&mut self, stack: &mut Stack, request: OfferRequest) -> Result<(), CommandRejection> {
         let all_roles = FrameworkRoles { framework: stack.framework.clone(), roles: [].into() };
-        let OfferRequest::Revive(key, rules, demand) = request else {
-            self.declare_demand(stack, None);
+        let OfferRequest::Revive(key, rules, demand, of_services) = request else {
+            self.declare_demands(stack, None, Vec::new());
             stack.demand = None;
             self.drop_refusals(&stack.framework);
             self.suppress(all_roles)?;
@@ -476,7 +490,7 @@ impl ApplyContext<'_> {
         };
 
         stack.demand = Some(key);
-        self.declare_demand(stack, demand);
+        self.declare_demands(stack, demand, of_services.unwrap_or_default());
         let version = self.epoch();
         if let Some(framework) =
             self.framework_mut(&stack.framework).filter(|known| *known.spec.rules != rules)

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-use mesarch_types::{AgentId, Millis, Resources, TaskId, WallMillis, cbor, data::MountRefusal};
+use mesarch_types::{AgentId, Millis, Quantities, Resources, TaskId, WallMillis, cbor, data::MountRefusal};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -198,11 +198,24 @@ pub struct Slot {
     /// True if the slot kept failing when the newest rollout began.
     #[n(11)]
     pub was_broken: bool,
+    /// The size of the last place, while a slot of a service has none.
+    #[cbor(n(12), default, skip_if = "cbor::is_default")]
+    pub lost_size: Quantities,
 }
 
 impl Slot {
     /// Number of `own_failures` from which a template counts as broken.
     const OWN_FAILURES_MAX: u32 = 3;
+
+    /// The size that the slot was granted. Empty before its first place.
+    pub fn granted(&self) -> Quantities {
+        self.place.as_ref().map_or_else(|| self.lost_size.clone(), |place| place.resources.quantities())
+    }
+
+    /// Returns true if the slot owns quota, and has lost its place.
+    pub fn is_displaced(&self) -> bool {
+        !self.lost_size.is_empty()
+    }
 
     /// Returns true if the slot is new or being updated, and so waits for a stable instance.
     pub fn is_unproven(&self) -> bool {
@@ -407,6 +420,9 @@ pub struct Rollout {
     /// Cluster time since which the rollout waits only for faulty agents. The deadline does not run then.
     #[n(7)]
     pub blocked_since: Option<Millis>,
+    /// The most that the slots were charged together during the rollout, if their team has a quota.
+    #[cbor(n(8), default, skip_if = "cbor::is_default")]
+    pub peak_charge: Quantities,
 }
 
 /// Phase of a rollout.

@@ -4,8 +4,15 @@ use super::*;
 
 impl Driver {
     pub(super) fn record_waits(&self, a: u8, b: u8) -> Command {
-        let wait = (b < 192).then(|| Wait { since: self.at.now, ..Wait::default() });
-        Command::RecordWaits(RecordWaits { waits: vec![(self.framework(a), "eng".into(), wait)] })
+        let wait = Wait {
+            role: "eng".into(),
+            claim: Default::default(),
+            size: Default::default(),
+            since: self.at.now,
+            hold: None,
+        };
+        let waits = if b < 192 { vec![wait] } else { Vec::new() };
+        Command::RecordWaits(RecordWaits { waits: vec![(self.framework(a), waits)] })
     }
 
     pub(super) fn issue(&self, a: u8, b: u8, c: u8) -> Command {

@@ -113,7 +113,7 @@ impl Driver {
         step.inverse_offers =
             self.state.inverse_offers_of(&stack.framework).into_iter().map(|(_, offer)| offer.id).collect();
         step.offers = Some(if b < 240 {
-            OfferRequest::Revive(b.into(), OfferRules::default(), None)
+            OfferRequest::Revive(b.into(), OfferRules::default(), None, None)
         } else {
             OfferRequest::Suppress
         });

@@ -62,7 +62,8 @@ fn a_gang_of_two_starts_behind_one_of_three_that_cannot_fit() {
         cluster.submit(gang("three", role, 3));
         cluster.run(15);
         cluster.submit(gang("two", "a", 2));
-        assert_at_most(cluster.seconds_until_start("two"), 30.0);
+        // The first hold ends when the blockers are 60 s old.
+        assert_at_most(cluster.seconds_until_start("two"), 50.0);
     }
 }
 

@@ -172,20 +172,6 @@ fn a_service_keeps_its_room_if_its_agent_restarts_during_its_restart_delay() {
 }
 
 #[test]
-fn waiting_tasks_get_the_quota_of_a_service_that_finds_no_agent() {
-    let mut cluster = Cluster::with_agents(0, &["cpus:8;mem:4096", "cpus:4;mem:4096"]);
-    cluster.set_limit("a", "cpus:6");
-    cluster.start(Work { cpus: 6, restart_delay_seconds: Some(20), ..Work::service("web", "a") });
-    cluster.submit(Work { seconds: ENDLESS, ..Work::stream("stream", "a") });
-    cluster.run(20);
-
-    cluster.remove_agent(0);
-    cluster.run(20);
-    assert_eq!(cluster.running("stream"), 0);
-    assert_at_most(cluster.seconds_until_start("stream"), 12.0);
-}
-
-#[test]
 fn waiting_tasks_do_not_take_the_quota_of_several_replicas_whose_agent_loses_power() {
     for seed in 0..5 {
         let mut cluster = role_at_its_limit(seed, None);

@@ -1,9 +1,11 @@
 //! Cases in which services, jobs and frameworks compete, each in a cluster in virtual time.
 
+mod backfill;
 mod gangs;
 mod holds;
 mod preemption;
 mod queue;
+mod services;
 
 use mesarch_sim::{ENDLESS, Work};
 

@@ -142,3 +142,19 @@ fn plain_tasks_use_agents_with_gpus_if_nothing_else_is_free() {
         assert_eq!(cluster.running("plain"), 8);
     }
 }
+
+#[test]
+fn the_single_jobs_of_one_user_get_as_much_as_the_array_of_another() {
+    let mut cluster = Cluster::new(2);
+    for number in 0..60 {
+        let name = format!("single{number}").leak();
+        cluster.submit(Work { user: "bob", seconds: (8, 12), ..Work::job(name, "a") });
+    }
+    cluster.run(1);
+    cluster.submit(Work { user: "ann", tasks: 1000, seconds: (8, 12), ..Work::job("array", "a") });
+    cluster.run(100);
+
+    let starts = &cluster.start_order()[8..72];
+    let of_array = starts.iter().filter(|name| **name == "array").count();
+    assert!((28..=36).contains(&of_array), "the array has {of_array} of 64 starts");
+}

@@ -1,0 +1,102 @@
+//! The parts of `apply` that only feature level 1 has. They work as in version 0.1, whose masters may be
+//! members of the cluster.
+//!
+//! At that level, no slot owns its quota. Instead, an instance on a silent agent is *replaced*, and stops
+//! using quota, when its stack declares or launches the successor. It counts again if the agent returns.
+
+use mesarch_types::{AgentId, FrameworkId, Role, demand::level_1::Wait};
+use minicbor::{Decode, Encode};
+use serde::Serialize;
+
+use crate::{
+    LEVEL_2, Outcome,
+    allocation_policy::{Direction, counted_for},
+    apply_context::ApplyContext,
+    change::Change,
+    model::{
+        Agent, TaskKey,
+        stack::{SlotId, Stack},
+    },
+};
+
+/// See [`Command::RecordWaitsOfLevel1`](crate::Command::RecordWaitsOfLevel1).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct RecordWaits {
+    /// The waits that have changed; `None` for those that have ended.
+    #[n(0)]
+    pub waits: Vec<(FrameworkId, Role, Option<Wait>)>,
+}
+
+impl ApplyContext<'_> {
+    pub(crate) fn record_waits_of_level_1(&mut self, c: RecordWaits) -> Outcome {
+        if self.state.level() >= LEVEL_2 {
+            return Outcome::Done;
+        }
+
+        for (id, role, wait) in c.waits {
+            let Some(framework) = self.framework_mut(&id) else { continue };
+            match wait {
+                Some(wait) => framework.waits_of_level_1.insert(role, wait),
+                None => framework.waits_of_level_1.remove(&role),
+            };
+        }
+        Outcome::Done
+    }
+
+    /// Drops the records of level 1, and lets all stacks declare their demands again.
+    pub(crate) fn leave_level_1(&mut self) {
+        let state = self.state.clone();
+        for agent in state.agents().filter(|agent| !agent.replaced.is_empty()) {
+            self.edit_replaced(&agent.id, |agent| agent.replaced.clear());
+        }
+        for id in state.frameworks.keys() {
+            if let Some(framework) = self.framework_mut(id) {
+                framework.waits_of_level_1.clear();
+            }
+        }
+        for stack in state.stacks() {
+            self.change(Change::Stack(stack.name.clone()));
+        }
+    }
+
+    /// Takes the instances that a slot has on silent agents out of the quota.
+    pub(crate) fn mark_replaced(&mut self, stack: &Stack, service: &str, slot: SlotId) {
+        // The task of a job is not replaced before its agent is unreachable.
+        if self.state.level() >= LEVEL_2 || slot.run > 0 {
+            return;
+        }
+
+        let Some(service) = stack.services.get(service) else { return };
+        for (id, instance) in service.instances.iter().filter(|(_, instance)| instance.slot == slot) {
+            let Some(task) = self.state.task(&stack.framework, id) else { continue };
+            let is_silent = self.state.agent(&instance.agent).is_some_and(|agent| agent.silence.is_some());
+            if !is_silent || task.state.is_terminal() {
+                continue;
+            }
+
+            let quota =
+                (task.role.clone(), counted_for(&task.role, &task.spec.resources.without_allocation()));
+            self.edit_replaced(&instance.agent, |agent| {
+                agent.replaced.insert((stack.framework.clone(), id.clone()), quota);
+            });
+        }
+    }
+
+    /// Lets a task use quota again. This must precede the release of its resources, which subtracts them.
+    pub(crate) fn unmark_replaced(&mut self, agent: &AgentId, key: &TaskKey) {
+        if self.state.agent(agent).is_some_and(|agent| agent.replaced.contains_key(key)) {
+            self.edit_replaced(agent, |agent| {
+                agent.replaced.remove(key);
+            });
+        }
+    }
+
+    fn edit_replaced(&mut self, id: &AgentId, edit: impl FnOnce(&mut Agent)) {
+        self.count_agent(id, Direction::Out);
+        if let Some(agent) = self.agent_mut(id) {
+            edit(agent);
+        }
+        self.count_agent(id, Direction::In);
+        self.change(Change::Agent(id.clone()));
+    }
+}
