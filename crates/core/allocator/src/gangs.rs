@@ -284,7 +284,7 @@ impl Allocator {
             self.quotas.room_with_guarantee(own_quota, |_| 0).target(&self.kinds).unwrap_or_default();
         // A guarantee precedes all other roles.
         let guarantee =
-            own_quota.filter(|_| self.guarantee_covers(client, &self.gangs.waiting[&client].demand));
+            own_quota.filter(|_| self.guarantee_covers(client, &self.gangs.waiting[&client].demand.total()));
 
         let mut quota = Quantities::default();
         let mut offers = BTreeMap::new();
@@ -319,8 +319,8 @@ impl Allocator {
     }
 
     /// Returns true if a client that precedes `own` could get this room. With a `guarantee`, only the clients
-    /// of its role count. Clients that only decline or keep their offers do not count, because a gang may never
-    /// find all its agents past them.
+    /// of its role count. Clients that only decline or keep their offers do not count, because a gang may
+    /// never find all its agents past them.
     pub(crate) fn is_wanted_earlier(
         &mut self,
         own: ClientIx,

@@ -27,6 +27,9 @@
 //!
 //! # One plan
 //!
+//! A plan first serves the owed slots of services, the holds and the gangs (see `holds.rs`). Two stages then
+//! offer the rest.
+//!
 //! The order of the agents depends only on the number of the tick and on their ids. If any quota guarantee is
 //! unmet, the first stage offers what the guarantees lack, on all agents. The second stage offers the
 //! remaining resources of each agent to the first framework in order, as far as limits and the headroom for
@@ -37,7 +40,8 @@
 //! The *consumption* of a role with quota is the sum of two parts: everything reserved for the role or its
 //! descendants, held or not, and the unreserved, non-revocable resources that they hold. *Headroom* protects
 //! unmet guarantees: of each resource kind that they lack, other roles can only get what is free beyond the
-//! lacking amount. Quota does not apply to revocable resources, ports and other sets.
+//! lacking amount. Quota does not apply to revocable resources, ports and other sets. The slots of services
+//! count with the quota that they own, whatever they hold (see [`Allocator::adjust_quota`]).
 //!
 //! # Differences from Mesos
 //!

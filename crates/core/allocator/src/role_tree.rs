@@ -171,8 +171,8 @@ impl Tree {
         self.nodes[node].wanting
     }
 
-    /// Returns the parent for a new client, and creates missing nodes. `preference_of` returns the settings of
-    /// a role.
+    /// Returns the parent for a new client, and creates missing nodes. `preference_of` returns the settings
+    /// of a role.
     pub(crate) fn add_parents(
         &mut self,
         role: &Role,

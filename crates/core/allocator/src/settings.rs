@@ -84,8 +84,8 @@ impl Allocator {
 
     /// Corrects the consumption of a role with a quota for the slots of its services.
     ///
-    /// The slots own `kept` without holding it. It counts against the limit, and stays free for them as far as
-    /// the guarantee reaches. They hold `uncounted` without being charged for it.
+    /// The slots own `kept` without holding it. It counts against the limit, and stays free for them as far
+    /// as the guarantee reaches. They hold `uncounted` without being charged for it.
     pub fn adjust_quota(&mut self, role: &Role, kept: &Quantities, uncounted: &Quantities) {
         self.replace_adjustment(role, kept, uncounted);
     }

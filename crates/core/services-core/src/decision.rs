@@ -150,14 +150,19 @@ fn slot_orders<'a>(view: &ServiceView<'a>) -> Orders<'a> {
     orders
 }
 
-/// The retired instances whose shutdown delay is over. In a pause, only requests of users and drains stop
-/// instances.
+/// The retired instances whose shutdown delay is over. In a pause, only requests of users, time limits and
+/// drains stop instances.
 fn retired_tasks<'a>(context: &Context<'a>) -> Vec<&'a TaskId> {
     let mut tasks = Vec::new();
     for (id, instance) in context.stack.services.values().flat_map(|service| &service.instances) {
         let Some((reason, kill_at)) = instance.retirement else { continue };
-        let is_requested =
-            matches!(reason, StopReason::RunEnded | StopReason::ScaledDown | StopReason::ServiceStopped);
+        let is_requested = matches!(
+            reason,
+            StopReason::RunEnded
+                | StopReason::ScaledDown
+                | StopReason::ServiceStopped
+                | StopReason::TimeLimit
+        );
         let may_stop = !context.is_paused() || is_requested || context.is_drain_overdue(&instance.agent);
         if may_stop && context.is_due(kill_at) && context.is_killable(id) {
             tasks.push(id);

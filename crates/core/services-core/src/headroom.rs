@@ -33,7 +33,7 @@ impl Headroom {
             return Self::default();
         }
 
-        let mut headroom = Self { consumed: state.consumption_in_use(), ..Self::default() };
+        let mut headroom = Self { consumed: state.resources_in_use(), ..Self::default() };
         for quota in state.quotas() {
             let consumed = amounts_of(&headroom.consumed, quota.role());
             let unused = quota.guarantees().saturating_sub(&consumed);

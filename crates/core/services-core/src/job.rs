@@ -4,7 +4,7 @@ use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     command::{PlaceChange, ServiceAction},
     model::stack::{
-        ACTIVE_RUNS_MAX, JobSpec, Overlap, Phase, Run, RunState, Slot, SlotId, StopReason, WaitReason,
+        ACTIVE_RUNS_MAX, JobSpec, Overlap, Pause, Phase, Run, RunState, Slot, SlotId, StopReason, WaitReason,
     },
 };
 use mesarch_types::{Millis, WallMillis, text::service_of_one_off};
@@ -20,6 +20,10 @@ use crate::{
     rollout::obstacle,
     schedule::Schedule,
 };
+
+/// Time after a launch from which the time limit runs, even if the program has not started. A slow download
+/// must not keep held room for long.
+const UNCOUNTED_START_MAX: Millis = Millis::from_secs(60);
 
 /// Time by which the last scheduled time may be ahead of the clock. Beyond it, a clock was wrong, and would
 /// block the job.
@@ -70,17 +74,26 @@ pub(crate) fn retire_timed_out(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     overdue.map(|(member, _)| ServiceAction::Retire(member.task.clone(), StopReason::TimeLimit)).collect()
 }
 
-/// The cluster time at which each running instance exceeds the timeout of a job in the queue.
+/// The cluster time at which each instance exceeds the timeout of a job in the queue.
 pub(crate) fn time_limits<'a>(view: &ServiceView<'a>) -> Vec<(Member<'a>, Millis)> {
     let Some(timeout) = view.spec.job.as_ref().and_then(|job| job.timeout) else { return Vec::new() };
     if !waits_in_queue(view) {
         return Vec::new();
     }
 
-    let started = view.in_service().filter_map(|member| Some((member, member.instance.started_at?)));
-    started
-        .map(|(member, at)| (member, view.context.effective_deadline(at.saturating_add(timeout))))
-        .collect()
+    // Only the owner's pause must not extend the time for which a task uses held room.
+    let context = view.context;
+    if context.is_paused() && (context.has_shortage() || context.stack.pause != Some(Pause::User)) {
+        return Vec::new();
+    }
+
+    let mut limits = Vec::new();
+    for member in view.in_service() {
+        let latest = member.instance.launched_at.saturating_add(UNCOUNTED_START_MAX);
+        let began = member.instance.started_at.map_or(latest, |at| at.min(latest));
+        limits.push((member, context.effective_deadline(began.saturating_add(timeout))));
+    }
+    limits
 }
 
 /// Ends the runs that are over, and gives new runs of a global job their slots.

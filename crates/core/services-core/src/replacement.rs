@@ -3,7 +3,7 @@
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_proto::fields;
-use mesarch_state::model::stack::{Instance, RestartPolicy, Slot};
+use mesarch_state::model::stack::{Instance, RestartPolicy, Slot, WaitReason};
 use mesarch_types::Millis;
 
 use crate::{
@@ -58,7 +58,12 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
             return Millis::FOREVER;
         }
         let replace_at = silence.since.saturating_add(delay.unwrap_or(REPLACE_AFTER));
-        return replace_at.max(context.agents_back_at());
+
+        // A new leader gives agents time to find it. But a slot that already seeks room must keep its claim.
+        let wait = view.service.slots.get(&instance.slot).and_then(|slot| slot.wait);
+        let seeks_room =
+            wait.is_some_and(|(reason, since)| reason != WaitReason::Unreachable && since >= replace_at);
+        return if seeks_room { replace_at } else { replace_at.max(context.agents_back_at()) };
     }
 
     let unreachable = context.state.unreachable_agent(&instance.agent);

@@ -53,7 +53,7 @@ const OF_JOB: &[Transition] = &[
 /// Returns the actions of the first transition that has any.
 pub(crate) fn transition(view: &ServiceView<'_>) -> Vec<ServiceAction> {
     let further: &[Transition] = if view.context.is_paused() {
-        &[]
+        &[job::retire_timed_out]
     } else if view.context.stack.is_removing_service(view.name) {
         REMOVAL
     } else if view.service.revision.is_none() {

@@ -78,6 +78,9 @@ impl Wakeup {
                 self.wake_at(stable_at);
             }
         }
+        for (_, limit) in job::time_limits(view) {
+            self.wake_at(limit);
+        }
         if context.is_paused() {
             return;
         }
@@ -176,9 +179,6 @@ impl Wakeup {
     }
 
     fn add_runs(&mut self, view: &ServiceView<'_>, job: &JobSpec) {
-        for (_, limit) in job::time_limits(view) {
-            self.wake_at(limit);
-        }
         for run in view.service.active_runs() {
             if let Some(timeout) = job.timeout
                 && !queue::waits_in_queue(view)

@@ -459,10 +459,23 @@ impl State {
         self.allocation_settings.quotas.values()
     }
 
-    /// Consumption of each top-level role from reservations and running tasks, without offers. Iterates over
-    /// all agents.
-    pub fn consumption_in_use(&self) -> BTreeMap<Role, Quantities> {
+    /// The reservations and running tasks of each top-level role. Iterates over all agents.
+    pub fn resources_in_use(&self) -> BTreeMap<Role, Quantities> {
         self.consumption(HoldingScope::Used)
+    }
+
+    /// Consumption of each top-level role as in [`State::consumed`], but without offers. Iterates over all
+    /// agents.
+    pub fn consumption_in_use(&self) -> BTreeMap<Role, Quantities> {
+        let mut consumption = self.resources_in_use();
+        for role in self.allocation_settings.quotas.keys() {
+            let QuotaAdjustment { kept, uncounted } = self.quota_adjustment(role.as_str());
+            if !kept.is_empty() || !uncounted.is_empty() {
+                let amounts = consumption.entry(role.clone()).or_default();
+                *amounts = amounts.saturating_add(&kept).saturating_sub(&uncounted).without_zeros();
+            }
+        }
+        consumption
     }
 
     /// The amounts that count against the limit of a top-level role: its reservations, tasks and offers, and

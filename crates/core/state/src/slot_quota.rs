@@ -2,7 +2,8 @@
 //!
 //! A slot is *owed* from its first place until it is removed or complete. Its team's limit counts it at its
 //! granted size, whether it has no instance, one or two. No loss and no drain can therefore hand its quota to
-//! other work. Only an update is charged for a second instance, and it keeps its highest charge until it ends.
+//! other work. Only an update is charged for a second instance, and it keeps its highest charge until it
+//! ends.
 //!
 //! The ledgers count what is held. This module derives the difference for each stack whose team has a quota.
 
@@ -43,8 +44,16 @@ type InstancesBySlot<'a> = BTreeMap<SlotId, Vec<(&'a TaskId, &'a Instance)>>;
 
 impl QuotaAdjustment {
     fn add(&mut self, kept: &Quantities, uncounted: &Quantities) {
-        self.kept = self.kept.saturating_add(kept).without_zeros();
-        self.uncounted = self.uncounted.saturating_add(uncounted).without_zeros();
+        for (sum, amounts) in [(&mut self.kept, kept), (&mut self.uncounted, uncounted)] {
+            for (name, amount) in amounts.iter().filter(|(_, amount)| !amount.is_zero()) {
+                sum.set(name.clone(), sum.get(name).saturating_add(amount));
+            }
+        }
+    }
+
+    fn subtract(&mut self, part: &Self) {
+        self.kept = self.kept.saturating_sub(&part.kept).without_zeros();
+        self.uncounted = self.uncounted.saturating_sub(&part.uncounted).without_zeros();
     }
 }
 
@@ -62,18 +71,19 @@ impl Adjustments {
         if self.by_stack.get(stack) == entry.as_ref() {
             return None;
         }
-        let (team, _) = match entry {
-            Some(entry) => {
-                self.by_stack.insert(stack.clone(), entry.clone());
-                entry
-            }
-            None => self.by_stack.remove(stack)?,
-        };
 
-        let mut sum = QuotaAdjustment::default();
-        for (_, adjustment) in self.by_stack.values().filter(|(own, _)| *own == team) {
-            sum.add(&adjustment.kept, &adjustment.uncounted);
+        // A stack never changes its team.
+        let old = self.by_stack.remove(stack);
+        let team = entry.as_ref().or(old.as_ref())?.0.clone();
+        let mut sum = self.by_team.get(&team).cloned().unwrap_or_default();
+        if let Some((_, adjustment)) = old {
+            sum.subtract(&adjustment);
         }
+        if let Some(entry) = entry {
+            sum.add(&entry.1.kept, &entry.1.uncounted);
+            self.by_stack.insert(stack.clone(), entry);
+        }
+
         if sum == QuotaAdjustment::default() {
             self.by_team.remove(&team);
         } else {

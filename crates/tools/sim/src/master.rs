@@ -55,6 +55,8 @@ pub(crate) struct Master {
     clock_error: i64,
     /// The error of the next leader's wall clock, in ms.
     pub(crate) next_clock_error: i64,
+    /// True if the wall clock of a leader has been behind that of its predecessor.
+    pub(crate) has_clock_gone_back: bool,
     pub(crate) overloaded_until: Millis,
     pub(crate) term: u64,
     pub(crate) leader: Option<Leader>,
@@ -144,6 +146,7 @@ impl World {
 
     /// Continues cluster time from the state. The wall clocks tell how long ago its last entry was.
     fn set_clocks(&mut self) {
+        self.master.has_clock_gone_back |= self.master.next_clock_error < self.master.clock_error;
         self.master.clock_error = self.master.next_clock_error;
 
         let state = &self.master.state;

@@ -8,7 +8,7 @@
 use mesarch_state::{
     Command,
     command::{DeclineOffers, Refuse, StackChange, Teardown},
-    model::stack::Location,
+    model::stack::{Location, WaitReason},
 };
 use mesarch_types::Millis;
 
@@ -238,7 +238,11 @@ impl World {
                 .filter_map(|spec| convert::Program::of(&spec.template.task))
                 .any(|program| services.iter().any(|service| service.command() == program.command));
 
-            if is_final {
+            // An agent that returns after a restore can report data that needs a further consent.
+            let mut slots = stack.services.values().flat_map(|service| service.slots.values());
+            let lacks_consent = slots.any(|slot| matches!(slot.wait, Some((WaitReason::Consent, _))));
+
+            if is_final && !lacks_consent {
                 self.give_up_lost_data(name, spare);
             } else {
                 // The role counts only for a new stack.

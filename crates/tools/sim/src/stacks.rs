@@ -35,6 +35,8 @@ pub(crate) struct StackLoop {
     in_flight: BTreeSet<Arc<str>>,
     /// The time from which the agents may be asked for a volume again.
     next_surveys: BTreeMap<VolumeId, Millis>,
+    /// The number of agents at the last decision. A further one is asked at once.
+    agent_count: usize,
 }
 
 /// Returns true for a stack of services. Each job of a scenario has a stack of its own.
@@ -122,6 +124,11 @@ impl World {
 
     /// Asks for the volumes whose interval is over, and wakes the stack for the next repetition.
     fn ask_agents(&mut self, stack: &Arc<str>, questions: &BTreeSet<VolumeId>) {
+        let agents = self.master.state.counts().agents;
+        if std::mem::replace(&mut self.master.stack_loop.agent_count, agents) < agents {
+            self.master.stack_loop.next_surveys.clear();
+        }
+
         let mut due = BTreeSet::new();
         for volume in questions {
             let next = self.master.stack_loop.next_surveys.entry(volume.clone()).or_default();

@@ -22,6 +22,7 @@ pub mod explanation;
 pub mod format;
 mod headroom;
 mod health;
+mod held_room;
 mod list;
 mod lookup;
 mod master_zones;

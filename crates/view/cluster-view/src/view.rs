@@ -31,6 +31,7 @@ use crate::{
     amounts::{Amounts, Kind, Usage},
     format::{HOUR_MS, shortened},
     headroom::Headroom,
+    held_room::HeldRoom,
     reports, stacks,
 };
 
@@ -73,6 +74,7 @@ pub struct View {
     pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,
     consumption: OnceLock<BTreeMap<Role, Quantities>>,
     pub(crate) headroom: OnceLock<Headroom>,
+    pub(crate) held_room: OnceLock<HeldRoom>,
 }
 
 /// A registered or unreachable agent.
@@ -339,6 +341,7 @@ impl View {
             volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),
             headroom: OnceLock::new(),
+            held_room: OnceLock::new(),
         };
         if !is_restricted || view.shows_hidden_load() {
             view.state_with_load = Some(published.state.clone());
@@ -595,7 +598,8 @@ impl View {
         Viewer(&self.permissions).sees_role(role)
     }
 
-    /// Returns the resources that count for the quota of a top-level role: reserved and used ones.
+    /// Returns the resources that count for the quota of a top-level role: reserved and used ones, and
+    /// those that its services keep.
     pub fn consumption(&self, role: &Role) -> Quantities {
         self.consumption
             .get_or_init(|| self.state.consumption_in_use())

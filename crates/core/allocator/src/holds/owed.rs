@@ -91,7 +91,8 @@ impl Allocator {
     }
 
     /// Returns the resources for one more task of a stack's claim beside `earlier` ones, if the agent may be
-    /// offered and the quota `bounds` allow that. The first task gets all ports, among which the stack chooses.
+    /// offered and the quota `bounds` allow that. The first task gets all ports, among which the stack
+    /// chooses.
     pub(super) fn room_for_task(
         &self,
         key: &ClaimKey,

@@ -1,9 +1,9 @@
 //! Ends the holds whose agents are no longer suitable, and grants holds to claims that wait only because of
 //! their size.
 //!
-//! The longer a claim has waited, the longer it may keep room idle. Its *patience* is half of its wait, and at
-//! least a minute. Agents are *suitable* if room and quota would allow the claim once all tasks with at most
-//! that remaining time have ended. A hold has no other expiry.
+//! The longer a claim has waited, the longer it may keep room idle. Its *patience* is half of its wait, and
+//! at least a minute. Agents are *suitable* if room and quota would allow the claim once all tasks with at
+//! most that remaining time have ended. A hold has no other expiry.
 
 use std::{
     cmp::Ordering,
@@ -11,7 +11,7 @@ use std::{
 };
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{AgentId, Demand, DemandKind, Hold, HoldPrecedence, Millis, Quantities, Resources};
+use mesarch_types::{AgentId, DemandKind, Hold, HoldPrecedence, Millis, Quantities, Resources};
 
 use super::{
     ClaimKey, Workload,
@@ -39,6 +39,8 @@ const REVIEW_INTERVAL: Millis = Millis::from_secs(1);
 const SEARCH_INTERVAL: Millis = Millis::from_secs(5);
 /// Maximum number of agents that one search compares. With more, each search takes another sample.
 const SEARCH_AGENTS_MAX: usize = 512;
+/// Number of places that an owed slot compares even if the first ones have room.
+const CANDIDATES_MIN: usize = 16;
 /// Maximum number of searches in one review.
 const SEARCHES_MAX: usize = 32;
 /// Number of agents after which the checks of a review end, and likewise its searches. The remaining claims
@@ -297,7 +299,7 @@ impl Allocator {
             return None;
         }
 
-        let precedence = self.precedence(key.client, &claim.demand);
+        let precedence = self.precedence(key);
         let needs_pieces = precedence == HoldPrecedence::Ordinary && !claim.is_overtaken;
         Some(Applicant { key: key.clone(), precedence, needs_pieces, next_search: claim.next_search })
     }
@@ -308,24 +310,36 @@ impl Allocator {
         claim.places().len() < claim.open_tasks() && claim.next_search <= self.now && !on(Fault::NoHolds)
     }
 
-    fn precedence(&self, client: ClientIx, demand: &Demand) -> HoldPrecedence {
-        if demand.kind.is_owed() {
-            HoldPrecedence::Owed
-        } else if self.guarantee_covers(client, demand) {
+    fn precedence(&self, key: &ClaimKey) -> HoldPrecedence {
+        if key.id.kind.is_owed() {
+            return HoldPrecedence::Owed;
+        }
+
+        // The team's other hold has its part of the guarantee. Otherwise, small tasks could always pass it.
+        let is_of_team = |other: &&ClaimKey| {
+            *other != key
+                && !other.id.kind.is_owed()
+                && self.team_of(other.client) == self.team_of(key.client)
+        };
+        let mut total = self.holds.claims[key].demand.total();
+        for other in self.holds.held.iter().filter(is_of_team) {
+            total = total.saturating_add(&self.holds.claims[other].demand.total());
+        }
+
+        if self.guarantee_covers(key.client, &total) {
             HoldPrecedence::Guarantee
         } else {
             HoldPrecedence::Ordinary
         }
     }
 
-    /// Returns true if the role's guarantee names a resource of the demand, and has room for each that it
+    /// Returns true if the role's guarantee names one of these resources, and has room for each that it
     /// names.
-    pub(crate) fn guarantee_covers(&self, client: ClientIx, demand: &Demand) -> bool {
+    pub(crate) fn guarantee_covers(&self, client: ClientIx, total: &Quantities) -> bool {
         let Some(quota_ix) = self.clients.get(client).quota else { return false };
         let quota = &self.quotas.get(quota_ix).quota;
         let unused = quota.guarantees().saturating_sub(&self.consumed(quota.role()).unwrap_or_default());
 
-        let total = demand.total();
         let is_named = |name: &str| !quota.guarantees().get(name).is_zero();
         total.iter().any(|(name, _)| is_named(name))
             && total.iter().all(|(name, amount)| !is_named(name) || amount <= unused.get(name))
@@ -384,15 +398,26 @@ impl Allocator {
         let mut places = self.suitable_places(key, &bounds, review);
 
         let claimed = self.claimed_by_others(key);
+        let tasks = self.holds.claims[key].demand.tasks as usize;
         let mut candidates = Vec::new();
+        let mut immediate = places.agents.len();
         for &agent_ix in agents {
             let id = &self.agents.slots[agent_ix].id;
             let kept = places.agents.iter().filter(|agent| *agent == id).count();
-            candidates
-                .extend(self.candidates_on(key, agent_ix, claimed.get(id), review).into_iter().skip(kept));
+            for candidate in self.candidates_on(key, agent_ix, claimed.get(id), review).into_iter().skip(kept)
+            {
+                immediate += usize::from(candidate.start.after == Millis::ZERO);
+                candidates.push(candidate);
+            }
+
+            // After the loss of many agents, most slots wait only for the end of offers. Each forecast reads
+            // all tasks of an agent, so a search for still better places would delay the leader.
+            if key.id.kind.is_owed() && immediate >= tasks && candidates.len() >= CANDIDATES_MIN {
+                break;
+            }
         }
 
-        places.extend(candidates, self.holds.claims[key].demand.tasks as usize, &bounds);
+        places.extend(candidates, tasks, &bounds);
         places
     }
 
@@ -402,7 +427,7 @@ impl Allocator {
     /// nothing. Younger waits do not count, because a stream of them could keep an old one from any hold.
     fn claimed_by_others(&self, key: &ClaimKey) -> BTreeMap<&AgentId, Quantities> {
         let claim = &self.holds.claims[key];
-        let rank = (self.precedence(key.client, &claim.demand), claim.since);
+        let rank = (self.precedence(key), claim.since);
 
         let mut claimed = BTreeMap::<_, Quantities>::new();
         for (other_key, hold) in self.holds.all().filter(|(other, _)| *other != key) {

@@ -1,5 +1,6 @@
 //! The quota that a new instance adds to the charge of its team.
 
+use mesarch_state::model::stack::StopReason;
 use mesarch_types::{DemandKind, Quantities};
 
 use crate::{
@@ -44,7 +45,10 @@ impl Charge {
         let with_successor = running().filter(stays).map(revision).chain([target.revision]);
         let growth = stack.slot_charge(view.name, target.slot, with_successor).saturating_sub(&before);
 
-        let kind = if !growth.is_empty() {
+        // An update is the user's choice, so it must not take the room of others like a repair.
+        let reason = request.defect.or(request.predecessor.map(|old| old.reason));
+        let is_update = matches!(reason, Some(StopReason::Outdated | StopReason::Misplaced));
+        let kind = if !growth.is_empty() || is_update {
             DemandKind::Service
         } else if running().all(|member| member.instance.retirement.is_some()) {
             DemandKind::Replacement

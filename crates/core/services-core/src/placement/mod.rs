@@ -14,6 +14,8 @@ mod level_1;
 mod score;
 pub(crate) mod supply;
 
+use std::collections::BTreeSet;
+
 use mesarch_state::{
     command::{PlaceChange, StepStack},
     model::{
@@ -164,6 +166,11 @@ fn choose<'a>(
     let best = match found {
         Ok(best) => best,
         Err(reason) => {
+            // An earlier slot may expect the room in vain, for example because of other teams' guarantees.
+            if may_launch && let Some(choice) = take_unused_offer(view, request, charge, supply, &agents) {
+                return Ok(choice);
+            }
+
             // The stack asks for offers even if nothing is free, so that it gets its share of what
             // becomes free.
             supply.ask(view.name, target, least_lacking(view, request, &agents), &agents, false);
@@ -194,12 +201,28 @@ fn choose<'a>(
     if !best.lacking.is_empty() {
         supply.ask(view.name, target, best.lacking.scalars_only().quantities(), &agents, true);
         supply.include_new_agents(view, &agents);
-        // An owed slot is offered exactly its size, so that must come from an agent that it accepts.
-        let named = if charge.kind.is_owed() { &agents } else { &possible };
+        // An owed slot is offered exactly its size, so that must come from an agent that it accepts. A slot
+        // that grows in its place needs less there than elsewhere.
+        let stays = target.slot.place.as_ref().is_some_and(|place| place.agent == best.agent.id);
+        let named = if charge.kind.is_owed() || stays { &agents } else { &possible };
         supply.demands.add(view, request, charge, named, Some(best.agent));
         supply.expect(best.agent, best.lacking, charge);
     }
     Ok(Choice { agent: best.agent, allocation: None })
+}
+
+/// Takes the resources of an instance from an offer that the earlier slots could not use.
+fn take_unused_offer<'a>(
+    view: &ServiceView<'a>,
+    request: Request<'a>,
+    charge: &Charge,
+    supply: &mut Supply<'a>,
+    agents: &[&'a Agent],
+) -> Option<Choice<'a>> {
+    let has_image = |agent: &Agent| pull::check(view, request, &agent.id, &mut BTreeSet::new()).is_ok();
+    let offered: Vec<_> =
+        agents.iter().copied().filter(|agent| supply.has_offer(agent) && has_image(agent)).collect();
+    take_offered(view, request, charge, supply, &offered, false)
 }
 
 /// Takes the resources of an instance from the first agent on which the slot's place and the offers are

@@ -7,7 +7,7 @@ use mesarch_state::{
 };
 use mesarch_types::{ClaimId, DemandKind, Hold, HoldPrecedence, Quantities, Scalar, Wait};
 
-use crate::cluster::*;
+use crate::{agents::in_rack, cluster::*};
 
 fn sized(mut service: pb::Service, cpus: f64) -> pb::Service {
     service.task.as_mut().unwrap().resources[0].scalar.as_mut().unwrap().value = cpus;
@@ -68,4 +68,15 @@ fn a_lost_instance_is_declared_until_it_is_replaced() {
     cluster.add_agent();
     cluster.run(20);
     assert!(declared(&cluster).is_empty());
+}
+
+#[test]
+fn an_update_to_another_agent_is_new_work_but_needs_no_quota() {
+    let mut cluster = Cluster::new(2);
+    let full = in_rack("2", sized(service("full", "v1", 1), 4.0));
+    cluster.deploy(&[full.clone(), in_rack("1", service("web", "v1", 1))]).run(60);
+    cluster.deploy(&[full, in_rack("2", service("web", "v1", 1))]).run(5);
+
+    let demand = &declared(&cluster)[0].demand;
+    assert_eq!((demand.kind, &demand.granted), (DemandKind::Service, &demand.size));
 }

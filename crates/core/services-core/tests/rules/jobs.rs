@@ -175,7 +175,7 @@ fn a_run_can_report_its_result_after_a_time_without_a_leader() {
 fn a_run_can_report_its_result_after_a_pause() {
     let mut cluster =
         Cluster::with(&[job("report", "slow", Job { timeout_ms: Some(65_000), ..Job::default() })]);
-    cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::User)).run(60);
+    cluster.change(StackChange::Pause(mesarch_state::model::stack::Pause::Panic)).run(60);
     assert_eq!(cluster.change(StackChange::Resume).run(60), ["15 -report.0 slow"]);
 }
 

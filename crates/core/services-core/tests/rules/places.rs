@@ -3,7 +3,7 @@
 use mesarch_proto::{mesos::v1, stack as pb};
 use mesarch_services_core::{plan, reserve_memory_limit};
 use mesarch_state::{
-    Command,
+    Command, Outcome,
     command::{MarkAgentGone, ReactivateAgent, RecordUpdates, SetQuota, StackChange, StatusUpdate},
     model::stack::{Location, SlotId},
 };
@@ -498,4 +498,11 @@ fn a_vacant_place_on_an_agent_that_is_gone_keeps_its_quota() {
     assert_eq!(consumed(cluster.crash("web")), before);
     cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
     assert_eq!(consumed(&cluster), before);
+
+    // Operators see that quota, and cannot set a lower limit by mistake.
+    assert_eq!(cluster.state().consumption_in_use()[SHOP], before);
+    let quota = Quota::stored(SHOP.into(), &Quantities::default(), "cpus:0.5".parse().unwrap());
+    let outcome =
+        cluster.apply(Command::SetQuota(SetQuota { quotas: vec![quota], force: false, must_exist: None }));
+    assert!(matches!(outcome, Outcome::Denied(_)), "{outcome:?}");
 }

@@ -4,7 +4,7 @@ use mesarch_proto::stack::{self as pb, Job};
 use mesarch_state::{
     Command, Outcome,
     command::StackChange,
-    model::stack::{Phase, Run, RunRequest, RunState},
+    model::stack::{Pause, Phase, Run, RunRequest, RunState},
 };
 use mesarch_types::TaskState;
 
@@ -76,6 +76,20 @@ fn the_time_limit_stops_tasks_while_others_wait() {
     let mut cluster = Cluster::new(1);
     cluster.deploy(&[array("slow", 10, Job { timeout_ms: Some(30_000), ..Job::default() })]).run(45);
     assert_eq!((last_run(&cluster).tasks.failed, cluster.tasks("render").len()), (4, 4));
+}
+
+#[test]
+fn a_pause_does_not_extend_a_time_limit() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[array("slow", 1, Job { timeout_ms: Some(30_000), ..Job::default() })]).run(10);
+    assert_eq!(cluster.change(StackChange::Pause(Pause::User)).run(60), ["20 -render.0 slow"]);
+}
+
+#[test]
+fn a_time_limit_begins_at_the_latest_a_minute_after_the_launch() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[array("mute", 1, Job { timeout_ms: Some(30_000), ..Job::default() })]);
+    assert_eq!(cluster.run(100), ["0 +render.0 mute", "90 -render.0 mute"]);
 }
 
 #[test]

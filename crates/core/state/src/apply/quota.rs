@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeSet};
 use mesarch_types::{OfferId, Quantities, Quota, QuotaError, Role, resource::Resources};
 
 use crate::{
-    allocation_policy::{ENTRIES_MAX, HoldingScope, counted, counted_for},
+    allocation_policy::{ENTRIES_MAX, counted, counted_for},
     apply_context::{ApplyContext, Rescind},
     command::{OfferItem, SetQuota},
     outcome::{CommandRejection, OfferRefusal, OperatorError, Outcome},
@@ -91,7 +91,7 @@ impl ApplyContext<'_> {
     /// Checks that the limits cover the present use, and that the cluster can satisfy the sum of all
     /// guarantees.
     fn check_quotas(&self, new: &[Quota]) -> Result<(), OperatorError> {
-        let in_use = self.state.consumption(HoldingScope::Used);
+        let in_use = self.state.consumption_in_use();
         for quota in new {
             let consumed = in_use.get(quota.role()).cloned().unwrap_or_default();
             let denied = |error| OperatorError::Quota { role: quota.role().clone(), error };

@@ -82,6 +82,9 @@ impl State {
         for key in launches.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             context.mark_reported(&key);
         }
+
+        // Slots may now stay on the agents that were draining.
+        self.recount();
         DroppedRequests { agents, windows, down: down.map(|(id, _)| id).collect() }
     }
 }

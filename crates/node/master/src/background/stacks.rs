@@ -217,12 +217,20 @@ impl Driver {
         while questions.wait_for(|open| !open.is_empty()).await.is_ok() {
             let Ok(permit) = self.team_surveys.acquire(&self.team_of(name)).await else { continue };
             let asked = questions.borrow().clone();
+            let agents = self.agent_count();
             let survey = VolumeClient { leader: &self.leader, links: &self.links }.survey(&asked).await;
             drop(permit);
             self.record_survey(name, step_lock, Arc::new(survey)).await;
-            let has_changed = |open: &Questions| open.is_empty() || !open.is_subset(&asked);
+
+            // A new agent may have mounted shared data, and other work gets its room after 2 s.
+            let has_changed =
+                |open: &Questions| open.is_empty() || !open.is_subset(&asked) || self.agent_count() > agents;
             let _ = timeout(SURVEY_INTERVAL, questions.wait_for(has_changed)).await;
         }
+    }
+
+    fn agent_count(&self) -> usize {
+        self.handles.newest().state.counts().agents
     }
 
     /// Commits steps until the state has all results of a survey.

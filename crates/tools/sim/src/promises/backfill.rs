@@ -99,5 +99,7 @@ fn takes_room_of(snapshot: &Snapshot<'_>, item: &OfferItem, hold: &Hold<'_>) -> 
     let is_established = hold_of(hold.framework).is_some_and(|own| own.since == hold.since)
         && world.promises.backfill.0.get(hold.framework).is_some_and(|(_, since)| *since == hold.since);
     let has_offer = snapshot.state.framework(hold.framework).is_none_or(|owner| !owner.offers.is_empty());
-    is_established && !has_offer && hold_of(&item.framework).is_none()
+    let mut tasks = snapshot.state.tasks_of(hold.framework);
+    let is_served = tasks.any(|task| task.launched_at.is_some_and(|at| at >= hold.since));
+    is_established && !has_offer && !is_served && hold_of(&item.framework).is_none()
 }

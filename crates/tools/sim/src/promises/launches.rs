@@ -47,6 +47,8 @@ pub(super) struct SnapshotSummary {
     working: Vec<AgentId>,
     /// The least use of each team that has a quota.
     used: BTreeMap<String, i64>,
+    /// The CPUs that are reserved for those teams.
+    reserved: i64,
     /// The time for which the quotas, the reservations and the working agents had been the same.
     steady_for: Millis,
 }
@@ -73,6 +75,7 @@ impl SnapshotSummary {
             waiting,
             working: working.iter().map(|agent| agent.id.clone()).collect(),
             used: teams.iter().map(|team| ((*team).to_owned(), snapshot.least_use(team))).collect(),
+            reserved: teams.iter().map(|team| snapshot.reserved_cpus(team, |_| true)).sum(),
             steady_for: deadlines.elapsed(("accounts", reservations, limits)),
         }
     }
@@ -156,8 +159,14 @@ fn check_limit(snapshot: &Snapshot<'_>, framework: &FrameworkId, team: &str) -> 
     let used = snapshot.least_use(team);
     let last = &snapshot.world.promises.launches.last;
 
+    // An operator's reservation does not end the offers of other agents.
+    let teams = snapshot.state.quotas().map(|quota| quota.role().as_str());
+    if teams.map(|team| snapshot.reserved_cpus(team, |_| true)).sum::<i64>() != last.reserved {
+        return None;
+    }
+
     // A job's next attempt uses the place that its slot has kept.
-    if last.used.get(team).is_some_and(|before| *before > limit && used <= *before) {
+    if last.used.get(team).is_none_or(|before| *before > limit && used <= *before) {
         return None;
     }
 
@@ -190,8 +199,21 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     let mut suspects = Vec::new();
     for slot in waiting_slots(snapshot) {
         let holds = snapshot.holds_of_others(&slot.stack.framework);
-        let has_quota = slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus, &holds);
-        if !has_quota || !snapshot.guarantees_allow(slot.team(), slot.size.cpus, &holds) {
+        let offers = snapshot.state.offers().filter(|offer| offer.role.top_level() == slot.team());
+        let earlier = offers.filter(|offer| !is_among(offer, new) && offer.framework != slot.stack.framework);
+        let offered: i64 = earlier.map(|offer| Size::unreserved(&offer.resources).cpus).sum();
+        let has_quota = slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus + offered, &holds);
+        if !has_quota || !snapshot.guarantees_allow_slot(slot, slot.size.cpus, &holds) {
+            continue;
+        }
+        // The search for shared data on a new agent can outlast the 2 s if it must wait for another agent.
+        if slot.has_data() && !snapshot.all_agents_work() {
+            continue;
+        }
+
+        // A new slot waits for the offer of its best agent, and can lose that to earlier work.
+        let with_room = snapshot.candidates(slot).filter(|agent| slot.fits(agent, agent.held(&holds)));
+        if !slot.is_owed && with_room.count() > 1 {
             continue;
         }
 

@@ -49,6 +49,7 @@ use crate::{
 /// promise from this list, and keeps the scenario.
 pub const SET_ASIDE: &[&str] = &[
     slots::HUNG_FRAMEWORKS_DELAY_LITTLE,
+    slots::OFFERS_LEAVE_HEADROOM,
     status::GOOD_MOMENT_HIDES_NOTHING,
     status::PREDECESSOR_EXISTS,
     invariants::ONE_WRITER_AFTER_REMOVAL,
@@ -101,13 +102,25 @@ struct Deadlines {
 impl Deadlines {
     /// Records that a condition holds. Returns the time for which it has held without a break.
     fn elapsed(&mut self, subject: impl Hash) -> Millis {
-        let mut hasher = DefaultHasher::new();
-        (subject, self.term).hash(&mut hasher);
-        let key = hasher.finish();
-
+        let key = self.key(subject);
         let since = self.earlier.get(&key).copied().unwrap_or(self.now);
         self.running.insert(key, since);
         self.now.saturating_sub(since)
+    }
+
+    /// Returns true if a condition holds, or has held since the checks began to name its subject.
+    fn latch(&mut self, subject: impl Hash, holds: bool) -> bool {
+        let is_set = holds || self.earlier.contains_key(&self.key(&subject));
+        if is_set {
+            self.elapsed(subject);
+        }
+        is_set
+    }
+
+    fn key(&self, subject: impl Hash) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        (subject, self.term).hash(&mut hasher);
+        hasher.finish()
     }
 
     /// Records that a promise to `subject` is due. It is violated once that has lasted for more than

@@ -2,6 +2,8 @@
 //!
 //! The subject of each deadline lists the present tasks, so any progress restarts its clock.
 
+use std::collections::BTreeSet;
+
 use mesarch_state::model::{Task, stack::Location};
 use mesarch_types::TaskId;
 
@@ -21,12 +23,13 @@ const STEP_SECONDS: u64 = 50;
 
 pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
     for slots in snapshot.services() {
+        let has_spare_slot = has_had_spare_slot(slots, deadlines);
         if !slots.iter().all(|slot| is_healthy(snapshot, slot)) {
             continue;
         }
 
         if slots[0].service.rollout.phase.is_active() {
-            check_rollout(snapshot, slots, deadlines);
+            check_rollout(snapshot, slots, has_spare_slot, deadlines);
         } else {
             check_moves(snapshot, slots, deadlines);
         }
@@ -52,23 +55,39 @@ fn task_ids<'a>(slots: &[SlotFacts<'a>]) -> Vec<&'a TaskId> {
     slots.iter().flat_map(|slot| &slot.tasks).map(|task| &task.spec.id).collect()
 }
 
-fn check_rollout(snapshot: &Snapshot<'_>, slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) {
+/// Returns true if a slot has had two definitions in the present rollout, and no slot was added since.
+fn has_had_spare_slot(slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) -> bool {
+    let has_two = |slot: &SlotFacts<'_>| {
+        let instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
+        instances.map(|instance| instance.fingerprint).collect::<BTreeSet<_>>().len() > 1
+    };
+
+    let first = &slots[0];
+    let owed = slots.iter().filter(|slot| slot.is_owed).count();
+    deadlines.latch(("spare", first.name, first.service.revision, owed), slots.iter().any(has_two))
+}
+
+fn check_rollout(
+    snapshot: &Snapshot<'_>,
+    slots: &[SlotFacts<'_>],
+    has_spare_slot: bool,
+    deadlines: &mut Deadlines,
+) {
     let first = &slots[0];
     let is_updated = |slot: &&SlotFacts<'_>| {
         let mut instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
         instances.any(|instance| instance.fingerprint == slot.spec.template.fingerprint)
     };
-    let (updated, outdated): (Vec<_>, Vec<_>) = slots.iter().partition(is_updated);
+    let outdated: Vec<_> = slots.iter().filter(|slot| !is_updated(slot)).collect();
 
     // The scheduler chooses the next slot.
     if !outdated.iter().all(|slot| may_move(snapshot, slot)) {
         return;
     }
 
-    let has_spare_slot = !updated.is_empty() && outdated.iter().all(|slot| slot.is_owed);
     let promise = if outdated.iter().all(|slot| limit_allows(snapshot, slot)) {
         ROLLOUT_PROCEEDS
-    } else if has_spare_slot {
+    } else if has_spare_slot && outdated.iter().all(|slot| slot.is_owed) {
         UPDATE_IGNORES_LIMIT
     } else {
         return;
@@ -112,7 +131,7 @@ fn is_bound(slot: &SlotFacts<'_>) -> bool {
 
 fn may_move(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let holds = snapshot.holds_of_others(&slot.stack.framework);
-    snapshot.has_room(slot, &holds) && snapshot.guarantees_allow(slot.team(), slot.size.cpus, &holds)
+    snapshot.has_room(slot, &holds) && snapshot.guarantees_allow_task(slot.team(), slot.size.cpus, &holds)
 }
 
 fn limit_allows(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {

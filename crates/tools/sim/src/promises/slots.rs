@@ -1,7 +1,7 @@
 //! An empty slot of a service gets an instance if it has room.
 
 use mesarch_state::model::stack::{Location, WaitReason};
-use mesarch_types::Millis;
+use mesarch_types::{HoldPrecedence, Millis};
 
 use super::{
     Deadlines,
@@ -14,7 +14,8 @@ const OWED_SLOT_IGNORES_LIMIT: &str = "no owed slot waits for its team's limit";
 const SLOT_WITH_QUOTA_STARTS_AT_ONCE: &str = "an empty slot with room and quota starts within 3 s";
 const SLOT_IGNORES_SIBLINGS: &str = "no slot waits for another slot of its stack that has no room";
 const SLOT_PASSES_HOLDS: &str = "no slot waits behind the hold of a job that comes later";
-const OFFERS_LEAVE_HEADROOM: &str = "no work waits because offers elsewhere take all that guarantees leave";
+pub(super) const OFFERS_LEAVE_HEADROOM: &str =
+    "no work waits because offers elsewhere take all that guarantees leave";
 pub(super) const HUNG_FRAMEWORKS_DELAY_LITTLE: &str =
     "hung frameworks delay other work by at most two timeouts";
 const LOST_INSTANCE_IS_REPLACED: &str = "the instance of a lost agent is replaced";
@@ -86,7 +87,8 @@ fn is_due(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let awaits_location = slot.has_new_data && slot.wait() == Some(WaitReason::Volume);
     // Another slot may be about to use the only agent with a free port.
     let waiting = slot.service.slots.values().filter(|other| other.wait.is_some()).count();
-    let awaits_other_slot = slot.wait() == Some(WaitReason::LimitPerAgent) && waiting > 1;
+    let awaits_other_slot = slot.wait() == Some(WaitReason::LimitPerAgent) && waiting > 1
+        || slot.wait() == Some(WaitReason::Ports) && awaited_cpus(snapshot, slot) > 0;
     // The last update of a task may still be on its way.
     let mut reachable = slot.service.instances.iter().filter(|(_, instance)| instance.is_reachable);
     let awaits_update = reachable.any(|(id, _)| {
@@ -104,14 +106,16 @@ fn is_due(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
 fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut Deadlines) {
     let team = slot.team();
     let cpus = slot.size.cpus;
-    let all_holds = snapshot.holds_of_others(&slot.stack.framework);
+    let mut all_holds = snapshot.holds_of_others(&slot.stack.framework);
+    let own_holds = snapshot.holds.iter().filter(|hold| *hold.framework == slot.stack.framework);
+    all_holds.extend(own_holds.filter(|hold| hold.precedence == HoldPrecedence::Owed && !slot.is_owed));
 
     // An owed slot passes all holds, and a new one those of its team's jobs.
     let mut earlier_holds = all_holds.clone();
     earlier_holds.retain(|hold| !slot.is_owed && (hold.is_for_service || hold.role.top_level() != team));
     let may_start = snapshot.has_room(slot, &earlier_holds)
-        && snapshot.guarantees_allow(team, cpus, &earlier_holds)
-        && (slot.is_owed || snapshot.limit_allows(team, cpus, &earlier_holds));
+        && snapshot.guarantees_allow_slot(slot, cpus, &earlier_holds)
+        && (slot.is_owed || snapshot.limit_allows(team, cpus + awaited_cpus(snapshot, slot), &earlier_holds));
     if !may_start {
         return;
     }
@@ -129,7 +133,10 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
         has_waiting_sibling(snapshot, slot).then_some(SLOT_IGNORES_SIBLINGS)
     };
 
-    let promise = obstacle.or_else(|| obstacle_in_offers(snapshot, team, cpus, &all_holds));
+    let promise = match obstacle_in_offers(snapshot, team, cpus, &all_holds) {
+        Some(HUNG_FRAMEWORKS_DELAY_LITTLE) => Some(HUNG_FRAMEWORKS_DELAY_LITTLE),
+        in_offers => obstacle.or(in_offers),
+    };
     deadlines.expect(promise.unwrap_or(SLOT_STARTS), START_AFTER_OFFERS_SECONDS, slot.name, ());
 
     if can_start_at_once(snapshot, slot) {
@@ -138,6 +145,13 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
         let plain = if has_quota { SLOT_WITH_QUOTA_STARTS_AT_ONCE } else { SLOT_STARTS };
         deadlines.expect(obstacle.unwrap_or(plain), START_SECONDS, slot.name, ());
     }
+}
+
+/// The CPUs of the offers for which the other slots of a stack wait. The stack has set their quota aside.
+pub(super) fn awaited_cpus(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> i64 {
+    let siblings = snapshot.slots.iter().filter(|other| other.name.stack == slot.name.stack);
+    let waiting = siblings.filter(|other| other.name != slot.name && other.wait() == Some(WaitReason::Offer));
+    waiting.map(|other| other.size.cpus).sum()
 }
 
 /// Returns true if no offer has the room or the quota of a slot, and the leader needs no further answers.
@@ -149,7 +163,7 @@ fn can_start_at_once(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let mut offers = snapshot.state.offers().filter(|offer| offer.framework != slot.stack.framework);
     let has_offered_quota =
         snapshot.limit(slot.team()).is_some() && offers.any(|offer| offer.role.top_level() == slot.team());
-    let has_headroom = snapshot.guarantees_allow(slot.team(), slot.size.cpus + snapshot.offered_cpus(), &[]);
+    let has_headroom = snapshot.guarantees_allow_slot(slot, slot.size.cpus + snapshot.offered_cpus(), &[]);
 
     // A new agent must first be asked for shared data.
     let has_shared_data = slot.locations.iter().any(|location| matches!(location, Location::Shared(_)));

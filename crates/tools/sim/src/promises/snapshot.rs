@@ -162,7 +162,10 @@ impl<'a> Snapshot<'a> {
                 Location::Shared(_) => true,
                 Location::Restored(_) => false,
             });
-            has_data && slot.record.agent.as_ref().is_none_or(|own| own == id)
+            let total = agent.record.total();
+            let mut cpus = total.iter().filter(|resource| &*resource.name == "cpus");
+            let has_cpus = cpus.any(|cpus| cpus.is_allocatable_to(&slot.stack.role));
+            has_data && has_cpus && slot.record.agent.as_ref().is_none_or(|own| own == id)
         })
     }
 
@@ -181,7 +184,7 @@ impl<'a> Snapshot<'a> {
         all.filter(move |(_, occupant)| !occupant.role.is_preemptible() && occupant.role.top_level() == team)
     }
 
-    fn reserved_cpus(&self, team: &str, counts: impl Fn(&AgentFacts<'a>) -> bool) -> i64 {
+    pub(super) fn reserved_cpus(&self, team: &str, counts: impl Fn(&AgentFacts<'a>) -> bool) -> i64 {
         let reserved = self.agents.iter().filter(|agent| counts(agent)).flat_map(|agent| &agent.reserved);
         reserved.filter(|(role, _)| role.top_level() == team).map(|(_, cpus)| cpus).sum()
     }
@@ -190,8 +193,12 @@ impl<'a> Snapshot<'a> {
     pub(super) fn least_use(&self, team: &str) -> i64 {
         let mut cpus = self.reserved_cpus(team, |agent| agent.works);
         let mut slots = BTreeMap::new();
-        for (_, occupant) in self.occupants_of(team).filter(|(agent, _)| agent.works) {
+        for (agent, occupant) in self.occupants_of(team).filter(|(agent, _)| agent.works) {
             match occupant.slot {
+                // A guarantee must also have room for the successor.
+                Some(_) if agent.record.administration.drain.is_some() => {}
+                // An update may reuse the quota of a removed slot while its instance stops.
+                Some(slot) if self.slots.iter().all(|known| known.name != slot) => {}
                 Some(slot) => {
                     let least = slots.entry(slot).or_insert(occupant.size.cpus);
                     *least = occupant.size.cpus.min(*least);
@@ -205,6 +212,7 @@ impl<'a> Snapshot<'a> {
     /// The CPUs of a team's owed slots that have nothing on an agent that the masters hear.
     pub(super) fn displaced_cpus(&self, team: &str) -> i64 {
         let owed = self.slots.iter().filter(|slot| slot.granted_cpus > 0 && slot.team() == team);
+        let owed = owed.filter(|slot| !slot.stack.is_removing_service(slot.name.service));
         let is_displaced = |slot: &&SlotFacts<'a>| {
             let mut heard = self.agents.iter().filter(|agent| agent.record.silence.is_none());
             !heard.any(|agent| agent.occupants.iter().any(|occupant| occupant.slot == Some(slot.name)))
@@ -253,14 +261,37 @@ impl<'a> Snapshot<'a> {
 
     /// Returns true if the unused guarantees of the other teams surely stay free beside these CPUs.
     pub(super) fn guarantees_allow(&self, team: &str, cpus: i64, holds: &[&Hold<'a>]) -> bool {
+        self.has_headroom(self.unused_guarantees(|other| other != team), cpus, holds)
+    }
+
+    /// Returns true if the guarantees surely allow these CPUs for the next instance of a slot.
+    pub(super) fn guarantees_allow_slot(&self, slot: &SlotFacts<'_>, cpus: i64, holds: &[&Hold<'a>]) -> bool {
+        if slot.is_owed {
+            self.guarantees_allow(slot.team(), cpus, holds)
+        } else {
+            self.guarantees_allow_task(slot.team(), cpus, holds)
+        }
+    }
+
+    /// Like [`Self::guarantees_allow`] for new work, which must also leave its team's guarantee to the slots
+    /// that own it.
+    pub(super) fn guarantees_allow_task(&self, team: &str, cpus: i64, holds: &[&Hold<'a>]) -> bool {
+        let owned = self.unused_guarantees(|other| other == team).min(self.kept_cpus(team));
+        self.has_headroom(self.unused_guarantees(|other| other != team) + owned, cpus, holds)
+    }
+
+    fn unused_guarantees(&self, counts: impl Fn(&str) -> bool) -> i64 {
         let mut unused = 0;
-        for quota in self.state.quotas().filter(|quota| quota.role().as_str() != team) {
+        for quota in self.state.quotas().filter(|quota| counts(quota.role().as_str())) {
             let guarantee = quota.guarantees().get("cpus").0;
             if guarantee > 0 {
                 unused += (guarantee - self.least_use(quota.role().as_str())).max(0);
             }
         }
+        unused
+    }
 
+    fn has_headroom(&self, unused: i64, cpus: i64, holds: &[&Hold<'a>]) -> bool {
         let free: i64 = self.open_agents().map(|agent| agent.free.cpus).sum();
         let held: i64 = holds.iter().map(|hold| hold.cpus()).sum();
         unused == 0 || unused + held + cpus <= free

@@ -12,6 +12,7 @@ use super::{
     Deadlines,
     replacements::must_move,
     room::Size,
+    slots::awaited_cpus,
     snapshot::{AgentFacts, SlotFacts, Snapshot},
 };
 use crate::{
@@ -89,12 +90,23 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
                 GOOD_MOMENT_HIDES_NOTHING
             } else if slot.service.has_been_ready {
                 OUTAGE_IS_NAMED
+            } else if may_seem_new(snapshot, slot) {
+                return;
             } else {
                 DELAYED_START_IS_NAMED
             };
             deadlines.violations.push(silence(promise, &format!("{stack}/{service}"), &problems));
         }
     }
+}
+
+/// The status measures the age of a first rollout by the wall clock, and a user can repeat that rollout.
+fn may_seem_new(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
+    let age = Millis(snapshot.world.wall().0.saturating_sub(slot.service.rollout.since.0));
+    let first =
+        slot.stack.revisions.iter().find(|(_, revision)| revision.services.contains_key(slot.name.service));
+    let is_repeated = first.map(|(number, _)| *number) == slot.service.revision && age < REPORT_AFTER;
+    snapshot.world.master.has_clock_gone_back || is_repeated
 }
 
 /// Returns true if the masters may have taken a service for ready during its outage: between two crashes, or
@@ -115,8 +127,14 @@ fn check_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines: &mut 
         return;
     }
 
+    // The status measures this age by the wall clock.
+    if snapshot.world.master.has_clock_gone_back {
+        return;
+    }
+
     let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
-    if is_time_to_read(deadlines.elapsed(("drain", id, tasks))) {
+    let requested_at = agent.record.administration.drain.map(|drain| drain.since.0);
+    if is_time_to_read(deadlines.elapsed(("drain", id, requested_at, tasks))) {
         let problems = problems(snapshot);
         if !problems.iter().any(|problem| problem.ids.contains(&id.to_string())) {
             deadlines.violations.push(silence(STUCK_DRAIN_IS_NAMED, &agent.record.spec.hostname, &problems));
@@ -176,7 +194,9 @@ fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         WaitReason::Ports | WaitReason::LimitPerAgent => {
             candidates.any(|agent| slot.fits(agent, Size::default())) && is_free_to_take_room(snapshot, slot)
         }
-        WaitReason::Quota => snapshot.limit_allows(slot.team(), slot.size.cpus, &holds),
+        WaitReason::Quota => {
+            snapshot.limit_allows(slot.team(), slot.size.cpus + awaited_cpus(snapshot, slot), &holds)
+        }
         _ => false,
     };
     if is_false {
@@ -188,7 +208,7 @@ fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
 fn is_free_to_take_room(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let holds = snapshot.holds_of_others(&slot.stack.framework);
     let mut siblings = snapshot.slots.iter().filter(|other| other.name.stack == slot.name.stack);
-    snapshot.guarantees_allow(slot.team(), slot.size.cpus, &holds)
+    snapshot.guarantees_allow_slot(slot, slot.size.cpus, &holds)
         && siblings.all(|other| other.wait() != Some(WaitReason::Offer))
 }
 

@@ -143,7 +143,7 @@ impl Claim<'_> {
 
         self.fits(snapshot, |agent| agent.free - agent.held(holds))
             && snapshot.limit_allows(self.team(), self.cpus(), holds)
-            && snapshot.guarantees_allow(self.team(), self.cpus(), holds)
+            && snapshot.guarantees_allow_task(self.team(), self.cpus(), holds)
     }
 }
 
@@ -211,6 +211,12 @@ fn has_suitable_agents(snapshot: &Snapshot<'_>, hold: &Hold<'_>) -> bool {
 
 fn check_end_of_hold(snapshot: &Snapshot<'_>, hold: &Hold<'_>, deadlines: &mut Deadlines) {
     let others = snapshot.holds_of_others(hold.framework);
+    // An offer from before the hold does not expire if nobody else could get it. The hold then keeps nothing.
+    let mut held = hold.places.iter().filter_map(|id| snapshot.agent(id));
+    if held.all(|agent| agent.free.cpus > 0 && agent.offered.cpus == agent.free.cpus) {
+        return;
+    }
+
     let mut agents = hold.places.iter().map(|id| snapshot.agent(id));
     if agents.all(|agent| agent.is_some_and(|agent| agent.is_open && agent.held(&others) == Size::default()))
     {

@@ -11,8 +11,18 @@ fn assert_detected(fault: Fault, check: &str) {
 }
 
 fn assert_all_detected(seeds: u32, fault: Fault, checks: &[&str]) {
+    assert_run_fails(["--seeds", &seeds.to_string()], fault, checks);
+}
+
+/// Uses a scenario in `tests/findings`, for a bug that few seeds reveal.
+fn assert_detected_in(scenario: &str, fault: Fault, check: &str) {
+    let path = format!("{}/tests/findings/{scenario}.ron", env!("CARGO_MANIFEST_DIR"));
+    assert_run_fails(["--scenario", &path], fault, &[check]);
+}
+
+fn assert_run_fails(input: [&str; 2], fault: Fault, checks: &[&str]) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_mesarch-sim"));
-    simulator.args(["--seeds", &seeds.to_string(), "--no-shrink", "--fault", fault.name()]);
+    simulator.args(input).args(["--no-shrink", "--fault", fault.name()]);
     let output = simulator.output().expect("the simulator starts");
 
     let report = String::from_utf8_lossy(&output.stdout);
@@ -78,4 +88,43 @@ fn a_lost_place_is_detected() {
 #[test]
 fn a_run_beside_its_predecessor_is_detected() {
     assert_detected(Fault::OverlapRuns, "a run does not start beside its predecessor");
+}
+
+#[test]
+fn a_slot_without_its_own_quota_is_detected() {
+    let fault = Fault::ReleaseSlotQuota;
+    assert_all_detected(600, fault, &["no owed slot waits for its team's limit"]);
+    assert_detected_in("drain_sticks_at_limit", fault, "a drain does not wait for a team's limit");
+    assert_detected_in("update_sticks_at_limit", fault, "an update that has begun does not wait");
+}
+
+#[test]
+fn a_new_agent_that_goes_to_the_queue_is_detected() {
+    let check = "no later work gets the only room of a waiting slot";
+    assert_all_detected(600, Fault::OfferArrivalsAtOnce, &[check]);
+}
+
+#[test]
+fn a_service_behind_the_hold_of_a_job_is_detected() {
+    let check = "no slot waits behind the hold of a job";
+    assert_detected_in("service_waits_behind_hold_of_job", Fault::ServicesAwaitHolds, check);
+}
+
+#[test]
+fn a_hold_beside_old_tasks_is_detected() {
+    let check = "a hold that waits for old tasks keeps no room idle";
+    assert_detected_in("hopeless_gangs_leave_cluster_idle", Fault::EndlessPatience, check);
+}
+
+#[test]
+fn a_hold_beyond_the_limit_is_detected() {
+    let check = "a hold keeps no more idle than its team's unused limit";
+    assert_detected_in("hold_gathers_beyond_limit", Fault::GatherBeyondLimit, check);
+}
+
+#[test]
+fn too_little_and_too_much_backfill_are_detected() {
+    let scenario = "held_room_is_idle_beside_short_job";
+    assert_detected_in(scenario, Fault::NoBackfill, "a job whose time limit ends before");
+    assert_detected_in(scenario, Fault::BackfillAnyLimit, "the time limit of a backfilled task ends");
 }

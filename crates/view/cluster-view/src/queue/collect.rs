@@ -23,6 +23,7 @@ use crate::{
     AllocationHealth,
     format::shortened,
     headroom::Headroom,
+    held_room::{HELD_FOR_OTHERS, HeldRoom},
     messages::{quantities, seconds},
     stacks::runs,
 };
@@ -47,12 +48,19 @@ struct WaitingWork<'a> {
     agents: Option<&'a BTreeSet<AgentId>>,
     /// The most severe reason of a stack's slots.
     reason: Option<WaitReason>,
+    /// The service or job, if one of its slots has found free room and waits for the offer.
+    awaiting_offer: Option<&'a str>,
     /// The leader's record of a long wait or a hold.
     record: Option<&'a Wait>,
 }
 
 /// Returns the entries in any order.
-pub(super) fn entries(state: &State, allocation: &AllocationHealth, headroom: &Headroom) -> Vec<RankedEntry> {
+pub(super) fn entries(
+    state: &State,
+    allocation: &AllocationHealth,
+    headroom: &Headroom,
+    held_room: &HeldRoom,
+) -> Vec<RankedEntry> {
     let mut fitting_sizes = HashMap::new();
     let mut entries = Vec::new();
     for work in waiting_work(state, allocation) {
@@ -61,7 +69,7 @@ pub(super) fn entries(state: &State, allocation: &AllocationHealth, headroom: &H
         });
         let (cause, reason) = match obstacle(state, &work, fits_an_agent) {
             Some(obstacle) => (Cause::Blocked, obstacle),
-            None => shortage(state, &work, headroom),
+            None => shortage(state, &work, headroom, held_room),
         };
 
         let id = work.framework.id.as_str();
@@ -109,7 +117,7 @@ fn waiting_work<'a>(state: &'a State, allocation: &AllocationHealth) -> Vec<Wait
 fn of_slots<'a>(
     state: &'a State,
     stack: &'a Stack,
-    name: &str,
+    name: &'a str,
     run: Option<&Run>,
 ) -> Option<WaitingWork<'a>> {
     let service = stack.services.get(name)?;
@@ -150,6 +158,7 @@ fn of_slots<'a>(
         size: spec.template.resources.clone(),
         agents: declared.and_then(|declared| declared.demand.agents.as_ref()),
         reason: waits.iter().map(|(reason, _)| *reason).max_by_key(|reason| reason.severity()),
+        awaiting_offer: waits.iter().any(|(reason, _)| *reason == WaitReason::Offer).then_some(name),
         record,
     })
 }
@@ -182,6 +191,7 @@ fn of_framework<'a>(
         size: size.cloned().unwrap_or_default(),
         agents: None,
         reason: None,
+        awaiting_offer: None,
         record,
     })
 }
@@ -239,7 +249,12 @@ fn obstacle(state: &State, work: &WaitingWork<'_>, fits_an_agent: bool) -> Optio
 }
 
 /// Says what the work lacks at present.
-fn shortage(state: &State, work: &WaitingWork<'_>, headroom: &Headroom) -> (Cause, String) {
+fn shortage(
+    state: &State,
+    work: &WaitingWork<'_>,
+    headroom: &Headroom,
+    held_room: &HeldRoom,
+) -> (Cause, String) {
     if work.has_hold() {
         return (Cause::Hold, "room is held for it until enough tasks have ended".to_owned());
     }
@@ -251,8 +266,10 @@ fn shortage(state: &State, work: &WaitingWork<'_>, headroom: &Headroom) -> (Caus
     }
 
     let guarantees = headroom.shortage(work.role, &work.size_of_next_start());
+    let is_behind_hold = work.awaiting_offer.is_some_and(|service| held_room.delays(work.framework, service));
     let reason = match (work.reason.unwrap_or(WaitReason::Offer), guarantees) {
         (WaitReason::Offer | WaitReason::Resources, Some(text)) => text,
+        (WaitReason::Offer | WaitReason::Resources, None) if is_behind_hold => HELD_FOR_OTHERS.to_owned(),
         (WaitReason::Resources, None) if work.is_gang => {
             "the gang starts when all its tasks have room".to_owned()
         }

@@ -63,7 +63,7 @@ impl View {
     /// Returns the visible jobs, services and frameworks that wait for resources, in the order of offers.
     pub fn queue_entries(&self, health: &Health) -> Vec<QueueEntry> {
         let state = self.state_with_load.as_ref().unwrap_or(&self.state);
-        let mut all = collect::entries(state, &health.allocation, self.headroom());
+        let mut all = collect::entries(state, &health.allocation, self.headroom(), self.held_room());
         let key = |ranked: &RankedEntry| (ranked.rank.is_none(), ranked.rank, ranked.entry.r#type);
         all.sort_by(|one, other| {
             key(one).cmp(&key(other)).then(one.entry.since.total_cmp(&other.entry.since))

@@ -22,6 +22,7 @@ use super::{ServiceRow, StackRow, instances_by_slot, runs};
 use crate::{
     StackState, View,
     format::{MINUTE_MS, agreeing, counted, duration, precise_duration, shortened, utc},
+    held_room::HELD_FOR_OTHERS,
     messages::seconds,
     reports,
 };
@@ -81,8 +82,14 @@ impl StackRow {
                 explain(&view.state, &view.conditions, &self.stack, &service.name, id)
                     .unwrap_or_else(|| reason.to_string())
             }
+            (Some(WaitReason::Offer), _) if self.is_behind_hold(view, service) => HELD_FOR_OTHERS.to_owned(),
             (reason, _) => reason.unwrap_or(WaitReason::Offer).to_string(),
         }
+    }
+
+    fn is_behind_hold(&self, view: &View, service: &ServiceRow) -> bool {
+        let framework = view.state.framework(&self.stack.framework);
+        framework.is_some_and(|framework| view.held_room().delays(framework, &service.name))
     }
 
     /// Explains the wait of a slot that gets no offer because of the guarantees of other roles.

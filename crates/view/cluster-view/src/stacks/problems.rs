@@ -122,8 +122,10 @@ impl View {
         let service = row.services_with(code).next()?;
         // Stalled machines are the probable cause if other instances are missing too.
         if code == Code::InstancesMissing
-            && let Some(found) = of_stalls(row)
+            && let Some(mut found) = of_stalls(row)
         {
+            let stalls = |other: &&ServiceRow| other.record.slots.values().any(|slot| stalls_machines(slot));
+            name_others(&mut found, row.services_with(code).filter(|other| !stalls(other)));
             return Some(found);
         }
 
@@ -211,11 +213,15 @@ impl View {
                 (problem(code, format!("Job {name} {verb}"), consequence, remedy), run.end_time)
             }
         };
-        let others = first_few(row.services_with(code).skip(1).map(|other| &other.name));
-        if !others.is_empty() {
-            found.cause += &format!(" (also affected: {others})");
-        }
+        name_others(&mut found, row.services_with(code).skip(1));
         Some(about(found, Kind::Stack, [stack], since))
+    }
+}
+
+fn name_others<'a>(problem: &mut Problem, services: impl Iterator<Item = &'a ServiceRow>) {
+    let others = first_few(services.map(|other| &other.name));
+    if !others.is_empty() {
+        problem.cause += &format!(" (also affected: {others})");
     }
 }
 

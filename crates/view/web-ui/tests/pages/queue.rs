@@ -144,6 +144,30 @@ fn a_job_says_when_the_free_resources_are_kept_for_guarantees() {
 }
 
 #[test]
+fn a_job_says_when_the_free_room_is_held_for_other_work() {
+    for is_held in [false, true] {
+        let mut shop = Shop::new(job(None), false);
+        let [near, far] = ["node2", "node3"].map(|host| shop.cluster.agent(host, "z", "cpus:2;mem:1024"));
+        let large = shop.cluster.framework("large", "u", "ops");
+        let place = if is_held { near.clone() } else { far };
+        let waits = vec![(large, vec![wait_with_hold("ops", vec![place])])];
+        shop.cluster.apply(Command::RecordWaits(RecordWaits { waits }));
+
+        let slot = SlotId::of_task(1, 0);
+        shop.act([ServiceAction::StartRun(None), ServiceAction::SetWait(slot, Some(WaitReason::Offer))]);
+        let demand = Demand { agents: Some([near].into()), ..Demand::one_task("cpus:1".parse().unwrap()) };
+        let declared = SlotDemand { service: "web".into(), slot, demand };
+        let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared)), None));
+        shop.step(StepStack { offers, ..Default::default() });
+
+        let entry = entries(&browser(&shop.cluster, None, &["shop"])).remove(0);
+        for reason in [entry.reason, shop.web().slots.remove(0).reason] {
+            assert_eq!(reason.contains("held for other work"), is_held, "{reason}");
+        }
+    }
+}
+
+#[test]
 fn work_that_fills_the_cluster_is_behind_its_own_tasks() {
     let browser = browser(&full_cluster(&[]), None, &["secret-etl"]);
     assert_eq!(lines(&browser), ["1 secret-etl room: its own tasks"]);

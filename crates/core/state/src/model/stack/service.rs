@@ -637,7 +637,7 @@ pub enum WaitReason {
     #[error("waits until the agents have looked for its data")]
     #[n(8)]
     Survey,
-    #[error("no agent is active, or the whitelist excludes the active ones")]
+    #[error("no agent is active, or the whitelist or reservations exclude the active ones")]
     #[n(9)]
     NoAgent,
     #[error("no active agent matches the placement")]

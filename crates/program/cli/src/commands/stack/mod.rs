@@ -179,7 +179,7 @@ enum Action {
         #[command(flatten)]
         wait: Wait,
     },
-    /// Starts and stops no instances until `resume`; the running ones stay
+    /// Starts and stops no instances until `resume`; only the time limits of jobs still apply
     Pause(StackName),
     /// Ends a pause, and continues failed rollouts that were not rolled back
     Resume {

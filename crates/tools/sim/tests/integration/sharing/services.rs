@@ -74,6 +74,23 @@ fn a_lost_service_keeps_free_room_during_its_restart_delay() {
 }
 
 #[test]
+fn the_hold_of_a_lost_service_survives_a_failover_while_its_agent_is_silent() {
+    let mut cluster = Cluster::with_agents(0, &["cpus:3;mem:4096", "cpus:1;mem:4096", "cpus:1;mem:4096"]);
+    cluster.start(Work { cpus: 3, ..Work::service("web", "a") });
+    add_agent(&mut cluster, 3, 4);
+    cluster.start(Work { cpus: 2, seconds: (50, 50), ..Work::job("short", "b") });
+
+    cluster.take(Step::LosePower { host: 0, seconds: None });
+    cluster.run(20);
+    assert!(cluster.has_hold("web"));
+    cluster.submit(queue("b"));
+    cluster.run(2);
+
+    cluster.fail_over();
+    assert_at_most(cluster.seconds_until_start("web"), 35.0);
+}
+
+#[test]
 fn an_update_keeps_its_spare_cpu_until_it_ends() {
     let mut cluster = Cluster::new(2);
     cluster.set_limit("a", "cpus:6");
