@@ -9,6 +9,7 @@ mod interactive;
 mod logs;
 mod no_fault_injection;
 mod settings;
+mod sharing;
 mod stack_commands;
 mod without_root;
 mod zones;
