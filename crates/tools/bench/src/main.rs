@@ -36,6 +36,7 @@ mod security;
 mod sharing;
 mod sim_agent;
 mod stacks;
+mod zone_loss;
 
 use std::process::ExitCode;
 
@@ -96,6 +97,9 @@ enum Bench {
     Agent(agent::Args),
     /// Measures restarts and deploys of services, and the cost of crashing and of idle stacks.
     Stacks(stacks::Args),
+    /// Measures the loss of a third of the agents: the time until their instances are replaced, and the
+    /// deploys of another team meanwhile.
+    ZoneLoss(zone_loss::Args),
     /// Measures the use of CPUs and the job times of five workloads: in static partitions, in a shared
     /// cluster, and with borrowing.
     Sharing(sharing::Args),
@@ -155,6 +159,7 @@ impl Bench {
             Self::Calls(args) => calls::run(args, logs).await,
             Self::Agent(args) => agent::run(args, logs).await,
             Self::Stacks(args) => stacks::run(args, logs).await,
+            Self::ZoneLoss(args) => zone_loss::run(args, logs).await,
             Self::Sharing(args) => sharing::run(args, logs).await,
             Self::Allocate(args) => allocate::run(args, logs).await,
             Self::DelayScheduling(args) => delay_scheduling::run(args),

@@ -104,7 +104,7 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-fn definition(command: &str, replicas: u32) -> Change {
+pub(crate) fn definition(command: &str, replicas: u32) -> Change {
     let command = v1::CommandInfo { value: Some(command.to_owned()), ..Default::default() };
     let service = pb::Service {
         name: "web".to_owned(),
