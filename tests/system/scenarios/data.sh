@@ -133,7 +133,7 @@ check_deletion() {
   for volume in "$@"; do eventually mesarch stack volume rm shop "$volume" --yes; done
   lacks node1 mesarch stack volume list
   prints_nothing engine 1 volume ls --quiet
-  [[ -z $(find disk1 a1 docker1/volumes -name PG_VERSION) ]]
+  [[ -z $(find a1 docker1/volumes -name PG_VERSION) ]]
 }
 
 case_postgres_keeps_its_rows_with_each_kind_of_local_data() {
@@ -177,6 +177,7 @@ END
   check_second_stack_is_refused
   mapfile -t volumes < <(awk '/node1/ { print $1 }' volumes)
   check_deletion "${volumes[@]}"
+  [[ -e disk1/db/PG_VERSION ]]
 }
 
 # Writes a stack whose database has the volume $1.
@@ -271,6 +272,51 @@ END
   fails_with 'VOLUME /data/inner would hide' deploy 3 --name=nested
   eventually prints second mesarch exec --no-stdin nested_notes.1 cat /data/inner/note
   lacks data_inner engine 1 volume ls
+}
+
+# Writes a stack whose database has the host path /srv/db, and the further mounts in $1.
+write_stack_with_path() {
+  write_stack <<END
+services:
+  db: { <<: *database, image: "postgres:\${VERSION}", volumes: ["/srv/db:/var/lib/postgresql/data"${1:+, $1}] }
+END
+}
+
+has_first_row() { eventually prints '^deploy$' sql db 'SELECT name FROM steps'; }
+
+case_a_database_in_a_host_path_keeps_its_rows() {
+  : Both agents mount one file system, without --shared-path.
+  mkdir disk1
+  ln -s disk1 disk2
+  set_up
+  write_stack_with_path
+  mesarch deactivate node2
+  deploy 17
+  mesarch reactivate node2
+  sql db "CREATE TABLE steps (name text); INSERT INTO steps VALUES ('deploy')"
+
+  : The old copy of a moved database is the same folder as the new one.
+  mesarch service stop shop/db
+  mesarch stack volume assign shop /srv/db node2 --yes
+  mesarch service start shop/db
+  eventually prints 'db ready node2' slots
+  mesarch stack volume rm shop shop:/srv/db --agent node1 --yes >removal
+  [[ -e disk1/db/PG_VERSION ]]
+  prints 'on node1; its files stay there in /srv/db' cat removal
+  lacks node1 mesarch stack volume list shop
+  has_first_row
+
+  : Without the current copy, only the operator makes the forgotten one the data.
+  mesarch stack rm shop --yes
+  fails_with 'the files stay in /srv/db' mesarch stack volume rm shop shop:/srv/db </dev/null
+  eventually mesarch stack volume rm shop shop:/srv/db --yes
+  power_off a2
+  mesarch gone node2 --yes
+  write_stack_with_path
+  VERSION=17 mesarch stack deploy shop.yml --yes --detach
+  eventually prints 'may be an old copy' mesarch stack status shop
+  mesarch stack volume assign shop /srv/db node1 --yes
+  has_first_row
 }
 
 case_a_database_without_its_volume_waits_for_the_operator() {

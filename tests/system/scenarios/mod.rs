@@ -118,6 +118,7 @@ cases! {
     data:
     postgres_keeps_its_rows_with_each_kind_of_local_data,
     anonymous_volumes_outlast_scaling_down_and_an_image_without_them,
+    a_database_in_a_host_path_keeps_its_rows,
     a_database_without_its_volume_waits_for_the_operator,
     a_change_that_puts_rows_at_risk_needs_consent,
 }

@@ -137,6 +137,14 @@ impl VolumeId {
         }
     }
 
+    /// The path of a host path; `None` for the other kinds.
+    pub fn host_path(&self) -> Option<&str> {
+        match self.kind() {
+            VolumeKind::Path(path) => Some(path),
+            VolumeKind::Named(_) | VolumeKind::Slot => None,
+        }
+    }
+
     /// The id as text.
     pub fn as_str(&self) -> &str {
         &self.0

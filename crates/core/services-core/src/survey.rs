@@ -43,6 +43,8 @@ pub struct Finding {
     pub is_shared: bool,
     /// True if a task mounts it.
     pub is_in_use: bool,
+    /// True for a host path that an operator has removed. The agent starts no instance on its files.
+    pub is_forgotten: bool,
     /// Equal for agents on one machine that see the same directory. May be empty.
     pub identity: String,
     /// True if the agent could not look. The other fields then tell only what it remembers.
@@ -176,7 +178,8 @@ pub fn find_conflicts(state: &State, stack: &Stack, used: &Survey) -> Option<Ste
 pub fn remaining_copy<'a>(state: &'a State, id: &VolumeId, survey: &Survey) -> Option<&'a AgentId> {
     let volume = state.volume(id)?;
     let own = volume.location.agent()?;
-    let copies = distinct_copies(state, survey.findings.get(id)?, Some(own), |finding| finding.has_data);
+    let is_usable = |finding: &Finding| finding.has_data && !finding.is_forgotten;
+    let copies = distinct_copies(state, survey.findings.get(id)?, Some(own), is_usable);
     let unanswered = survey.unanswered(id);
 
     let mut others = volume.old_copies.union(&volume.conflicts);

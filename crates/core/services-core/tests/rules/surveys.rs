@@ -188,7 +188,9 @@ fn rule_12_the_copies_of_a_global_service_are_no_conflicts() {
 #[test]
 fn rule_12_the_current_copy_is_deleted_after_the_old_ones() {
     let [_, mut cluster] = moved_after_backup();
-    for (old, remains) in [(files(), true), (failed(), true), (Finding::default(), false)] {
+    let forgotten = Finding { is_forgotten: true, ..files() };
+    for (old, remains) in [(files(), true), (failed(), true), (Finding::default(), false), (forgotten, false)]
+    {
         cluster.finds("data", 0, old);
         let other = remaining_copy(cluster.state(), &"data".into(), &cluster.simulation.survey);
         assert_eq!(other.is_some(), remains);

@@ -95,7 +95,7 @@ impl VolumeRequests {
             let longest = match request.action() {
                 Action::Inspect | Action::ListIds => INSPECT_WITHIN,
                 Action::List => LIST_WITHIN,
-                Action::Accept => ACCEPT_WITHIN,
+                Action::Accept | Action::Forget => ACCEPT_WITHIN,
                 Action::Delete => DELETE_WITHIN,
                 Action::Pull => PULL_WITHIN,
                 Action::Resolve => RESOLVE_WITHIN,
@@ -144,7 +144,7 @@ async fn answer(
         Action::Inspect => volumes.survey(&ids).await?,
         Action::List => volumes.list().await?,
         Action::ListIds => volumes.list_ids().await?,
-        Action::Accept | Action::Delete | Action::Pull | Action::Resolve => Vec::new(),
+        Action::Accept | Action::Delete | Action::Forget | Action::Pull | Action::Resolve => Vec::new(),
     };
     for id in ids {
         let failed = |verb: &str, error: io::Error| io::Error::other(format!("cannot {verb} {id}: {error}"));
@@ -157,6 +157,10 @@ async fn answer(
             Action::Delete => {
                 volumes.delete(&id, &in_use).await.map_err(|error| failed("delete", error))?;
                 tracing::info!(volume = %id, "deleted a volume");
+            }
+            Action::Forget => {
+                volumes.forget(&id, &in_use).await.map_err(|error| failed("forget", error))?;
+                tracing::info!(volume = %id, "forgot a host path; its files stay");
             }
         }
     }
@@ -175,7 +179,7 @@ async fn answer(
 /// this link.
 fn check_fence(action: Action, fence: Option<FencingToken>, highest: Option<FencingToken>) -> io::Result<()> {
     let is_newest = fence.zip(highest).is_some_and(|(own, highest)| own.admits_after(&highest));
-    if matches!(action, Action::Accept | Action::Delete) && !is_newest {
+    if matches!(action, Action::Accept | Action::Delete | Action::Forget) && !is_newest {
         return Err(io::Error::other("the agent is not attached to this leader"));
     }
     Ok(())
@@ -211,7 +215,7 @@ mod tests {
     fn only_the_newest_leader_deletes_or_accepts_a_volume() {
         let of_term = |term| Some(FencingToken { cluster: ClusterId([1; 16]), incarnation: 1, term });
 
-        for action in [Action::Accept, Action::Delete] {
+        for action in [Action::Accept, Action::Delete, Action::Forget] {
             assert!(check_fence(action, of_term(2), of_term(2)).is_ok());
             assert!(check_fence(action, of_term(1), of_term(2)).is_err());
             assert!(check_fence(action, None, of_term(2)).is_err());

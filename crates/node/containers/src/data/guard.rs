@@ -458,6 +458,10 @@ fn refusal(
             "the external volume {id} does not exist on this agent; create it, or name another agent with `{assign}`"
         )),
         _ if loss.is_some() => loss.map(|loss| describe_loss(loss, &id, &assign)),
+        _ if mark.is_forgotten && content.has_files => Some(format!(
+            "{id} has the files that `mesarch stack volume rm` has left, which may be an old copy; use them \
+             with `{assign}` and this host, or name another agent there, or mount another path"
+        )),
         (_, Source::Named(store, name)) if !content.has_files => {
             let (other, location) = match store {
                 Store::Docker => {
@@ -581,10 +585,8 @@ async fn record(
         mark.stack = stack;
         mark.role = role;
         mark.was_bound |= is_bound;
-        let is_new = mark.find(&source).is_none();
-        let marked = mark.entry(source);
-        marked.began_empty |= is_new && !content.has_files;
-        marked.record_content(content);
+        mark.is_forgotten = false;
+        mark.entry(source).record_content(content);
     };
     volumes.marks.update(&mount.id, change).await
 }

@@ -30,7 +30,8 @@ use crate::{
 };
 
 const MARK: &str = "mark.json";
-/// Version of the format. Raise it with every new field, also in a nested type.
+/// Version of the format. Raise it with every new field that an older program must not drop, also in a nested
+/// type.
 const VERSION: u32 = 1;
 /// Number of directories from that of a mark up to the work directory. All of them may be new.
 const DEPTH: usize = 4;
@@ -53,6 +54,10 @@ pub(super) struct Mark {
     pub(super) was_bound: bool,
     /// The mounts at the last start of each slot that has used the volume, oldest first.
     pub(super) uses: Vec<DataUse>,
+    /// True if an operator has removed this host path, and its files have stayed. A start or an acceptance
+    /// clears it. Version 0.1 drops the field only in these two cases.
+    #[serde(default)]
+    pub(super) is_forgotten: bool,
 }
 
 /// A container path at which a source has held a VOLUME.
@@ -77,8 +82,9 @@ pub(super) struct MarkedSource {
     pub(super) executors: Vec<ProcessId>,
     /// Reveals a new Docker volume with the same name, if the agent cannot look into it.
     pub(super) created_at: Option<String>,
-    /// True if the source had no files when an instance first used it. Other host paths are never deleted.
-    pub(super) began_empty: bool,
+    /// Version 0.1 requires this field. It is always false, so that version deletes no files in a host path.
+    #[serde(skip_deserializing)]
+    began_empty: bool,
 }
 
 /// The reason why the content of a source is not its data.
@@ -196,7 +202,7 @@ impl MarkedSource {
 
 impl Mark {
     /// The mark of an unused volume. It has no sources.
-    fn new(id: VolumeId) -> Self {
+    pub(super) fn new(id: VolumeId) -> Self {
         Self {
             id,
             stack: String::new(),
@@ -207,7 +213,13 @@ impl Mark {
             nested_paths: BTreeMap::new(),
             was_bound: false,
             uses: Vec::new(),
+            is_forgotten: false,
         }
+    }
+
+    /// Drops everything except the fact that the files of this host path are no longer the data.
+    pub(super) fn forget(&mut self) {
+        *self = Self { is_forgotten: true, ..Self::new(self.id.clone()) };
     }
 
     /// Returns true if this copy cannot compete with one on another agent: no instance has depended on it, or

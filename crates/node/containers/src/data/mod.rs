@@ -41,13 +41,14 @@
 //! | `watch.rs` | the updates of the marks at the start and the end of a task |
 //! | `anonymous.rs` | the paths and names of anonymous volumes |
 //! | `directory.rs` | named volumes without Docker |
-//! | `host_path.rs` | shared paths, and the deletion of host paths |
+//! | `host_path.rs` | shared paths, and the creation of host paths |
 //! | `requests.rs` | the answers to the leader |
 //!
 //! # Invariants
 //!
 //! - Everything is below `data` in the work directory, except that a volume records its own seed and tag.
 //!   Only [`AgentVolumes::delete`] deletes anything there.
+//! - Nothing deletes the files of a host path. [`AgentVolumes::forget`] only resets its mark.
 //! - A refused start creates no volume and no host path.
 //! - An error of a file system or of Docker is never taken for an empty volume.
 

@@ -1,11 +1,10 @@
-//! Describes, accepts and deletes volumes for the leader. The caller sets the deadlines, and knows which
-//! volumes tasks use.
+//! Describes, accepts, deletes and forgets volumes for the leader. The caller sets the deadlines, and knows
+//! which volumes tasks use.
 
 use std::{
     collections::BTreeSet,
     fs::{self, File},
     io,
-    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -16,7 +15,7 @@ use mesarch_types::data::{VolumeId, VolumeKind};
 use tokio::{task::spawn_blocking, time::timeout_at};
 
 use super::{
-    directory, host_path,
+    directory,
     mark::{Loss, Mark},
     source::{AgentVolumes, Content, Source, Store},
 };
@@ -101,6 +100,7 @@ impl AgentVolumes {
         let contents = self.contents(&sources).await?;
         let change = move |mark: &mut Mark| {
             mark.held.clear();
+            mark.is_forgotten = false;
             for (source, content) in sources.into_iter().zip(contents) {
                 if content.has_files || mark.find(&source).is_some() {
                     mark.entry(source).accept(content);
@@ -110,30 +110,33 @@ impl AgentVolumes {
         self.marks.update(id, change).await
     }
 
-    /// Deletes a volume and its mark. `in_use` has the volumes of all tasks that have not ended.
+    /// Deletes a named volume or the anonymous volumes of a slot, and the mark. `in_use` has the volumes of
+    /// all tasks that have not ended.
     ///
     /// # Errors
-    /// Returns an error if the volume is in use or shared, if no instance has used it here, or if other files
-    /// could be lost.
+    /// Returns an error for a host path, for a volume that is in use or shared, and if no instance has used
+    /// the volume here.
     pub async fn delete(&self, id: &VolumeId, in_use: &BTreeSet<VolumeId>) -> io::Result<()> {
-        let busy = || io::Error::other("a task uses it, or it is being deleted");
-        if in_use.iter().any(|used| shares_files(id, used)) {
-            return Err(busy());
+        // Only masters of 0.1 ask for this. After a success, they would report that the files are deleted.
+        if id.host_path().is_some() {
+            return Err(io::Error::other(
+                "this agent never deletes a host path; upgrade the masters, which then only forget it",
+            ));
         }
-        if self.marks.get(id).await?.sources.is_empty() {
-            let exists = self.inspect(id).await?.exists;
-            return if exists {
-                Err(io::Error::other("no instance has used it on this agent"))
-            } else {
-                Ok(())
-            };
+        if self.marks.get(id).await?.sources.is_empty() && !in_use.contains(id) {
+            if self.inspect(id).await?.exists {
+                return Err(io::Error::other("no instance has used it on this agent"));
+            }
+            return Ok(());
         }
-        let lock = Arc::new(self.marks.try_lock(id, File::try_lock).await?.ok_or_else(busy)?);
+
+        let lock = Arc::new(self.lock_unused(id, in_use).await?);
         let mark = self.marks.get(id).await?;
         let contents = self.contents(&marked_sources(&mark)).await?;
         if contents.iter().any(|content| content.is_shared) {
             return Err(io::Error::other("it is shared with other machines"));
         }
+
         for (marked, content) in mark.sources.iter().zip(&contents) {
             match &marked.source {
                 // Without its socket, Docker seems to have no volumes. The mark must then stay.
@@ -144,51 +147,29 @@ impl AgentVolumes {
                     let directory = directory::of_volume(&self.settings, name);
                     while_locked(lock.clone(), move || delete_tree(&directory)).await?;
                 }
-                Source::HostPath(_) if content.has_files && !marked.began_empty => {
-                    return Err(io::Error::other(
-                        "it had files before an instance used it; if nothing needs them, delete them on the machine, and repeat \
-                         this command",
-                    ));
-                }
-                Source::HostPath(_) if content.has_files && marked.is_replaced(content) => {
-                    return Err(io::Error::other(
-                        "it is not the folder that its last instance used; mount its disk, or delete these \
-                         files on the machine, and repeat this command",
-                    ));
-                }
-                Source::HostPath(path) if content.exists => {
-                    self.delete_host_path(id, path.clone(), content.has_files, lock.clone()).await?;
-                }
-                _ => {}
+                Source::Named(Store::Docker, _) | Source::HostPath(_) => {}
             }
         }
         self.marks.remove(id).await
     }
 
-    /// Deletes a host path. If that is not safe, a path without files is left as it is, so that its mark can
-    /// go.
-    async fn delete_host_path(
-        &self,
-        id: &VolumeId,
-        path: PathBuf,
-        has_files: bool,
-        lock: Arc<File>,
-    ) -> io::Result<()> {
-        let marks = self.marks.all().await?;
-        let others: Vec<PathBuf> = marks
-            .iter()
-            .filter(|mark| mark.id != *id)
-            .filter_map(|mark| path_of(&mark.id).map(Path::to_owned))
-            .collect();
-        let settings = self.settings.clone();
-        while_locked(lock, move || match host_path::deletion_refusal(&settings, &path, &others)? {
-            None => host_path::delete(&path),
-            Some(_) if !has_files => Ok(()),
-            Some(reason) => Err(io::Error::other(format!(
-                "{reason}; if nothing needs its files, delete them on the machine, and repeat this command"
-            ))),
-        })
-        .await
+    /// Forgets that a host path is the data of a stack, and leaves its files. They may be an old copy, so no
+    /// task starts on them until they are [accepted](Self::accept). `in_use` is as for
+    /// [`delete`](Self::delete).
+    ///
+    /// # Errors
+    /// Returns an error if a task uses the path, or if its mark cannot be written.
+    pub async fn forget(&self, id: &VolumeId, in_use: &BTreeSet<VolumeId>) -> io::Result<()> {
+        let _lock = self.lock_unused(id, in_use).await?;
+        self.marks.update(id, Mark::forget).await
+    }
+
+    /// Keeps tasks from starting on a volume, until the file is closed.
+    async fn lock_unused(&self, id: &VolumeId, in_use: &BTreeSet<VolumeId>) -> io::Result<File> {
+        match self.marks.try_lock(id, File::try_lock).await? {
+            Some(lock) if !in_use.contains(id) => Ok(lock),
+            _ => Err(io::Error::other("a task uses it, or it is being deleted")),
+        }
     }
 
     /// The marked sources of a volume, and those that Compose or an agent with another work directory may
@@ -241,14 +222,6 @@ fn marked_sources(mark: &Mark) -> Vec<Source> {
     mark.sources.iter().map(|marked| marked.source.clone()).collect()
 }
 
-fn path_of(id: &VolumeId) -> Option<&Path> {
-    if let VolumeKind::Path(path) = id.kind() { Some(Path::new(path)) } else { None }
-}
-
-fn shares_files(id: &VolumeId, other: &VolumeId) -> bool {
-    id == other || path_of(id).zip(path_of(other)).is_some_and(|(own, other)| host_path::overlaps(own, other))
-}
-
 /// Runs a deletion, which continues if the request is cancelled. No task may start on the remains meanwhile.
 async fn while_locked(
     lock: Arc<File>,
@@ -275,6 +248,7 @@ fn describe(mark: &Mark, contents: &[Content]) -> VolumeInfo {
         is_shared: contents.iter().any(|content| content.is_shared),
         is_leftover: mark.is_leftover(),
         is_replaced: losses.any(|loss| loss == Loss::Replaced),
+        is_forgotten: mark.is_forgotten,
         identity: identity.unwrap_or_default(),
         ..VolumeInfo::default()
     }

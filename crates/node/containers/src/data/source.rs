@@ -17,7 +17,7 @@ use super::{blocking_at, directory, folder_id::FolderId, host_path, mark::Marks}
 use crate::{Settings, docker::volumes::DockerVolumes};
 
 /// A directory that every new ext4 file system has.
-pub(super) const LOST_AND_FOUND: &str = "lost+found";
+const LOST_AND_FOUND: &str = "lost+found";
 
 /// Number of directories without files from which a source counts as having data.
 const DIRECTORIES_READ_MAX: usize = 1000;

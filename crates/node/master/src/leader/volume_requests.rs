@@ -118,6 +118,7 @@ impl<'a> VolumeClient<'a> {
                     has_data: info.has_files || info.had_files,
                     is_shared: info.is_shared,
                     is_in_use: info.is_in_use,
+                    is_forgotten: info.is_forgotten,
                     identity: info.identity,
                     has_failed: !info.error.is_empty(),
                 };
@@ -263,7 +264,7 @@ impl<'a> VolumeClient<'a> {
         let limit = match action {
             Action::Inspect | Action::ListIds => INSPECT_TIMEOUT,
             Action::List => LIST_TIMEOUT,
-            Action::Accept => ACCEPT_TIMEOUT,
+            Action::Accept | Action::Forget => ACCEPT_TIMEOUT,
             Action::Delete => DELETE_TIMEOUT,
             Action::Pull => PULL_TIMEOUT,
             Action::Resolve => RESOLVE_TIMEOUT,

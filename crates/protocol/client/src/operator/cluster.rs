@@ -13,6 +13,7 @@ use mesarch_proto::stack::{
     ChangeReply, ChangeRequest, ListVolumesRequest, PlanRequest, RemoveVolumeReply, RemoveVolumeRequest,
     change_request::Change, stacks_client::StacksClient,
 };
+use mesarch_types::data::VolumeId;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Response, Status};
 
@@ -217,9 +218,10 @@ impl Operator {
         self.ask_leader(Delivery::Repeatable, call).await
     }
 
-    /// Deletes the copy of a volume on the agent with this full id.
+    /// Deletes the copy of a volume on the agent with this full id. A host path is only forgotten.
     pub async fn remove_volume(&self, volume: &str, agent: &str) -> Result<RemoveVolumeReply, OperatorError> {
-        let request = RemoveVolumeRequest { volume: volume.to_owned(), agent: agent.to_owned() };
+        let keeps_files = VolumeId::from(volume).host_path().is_some();
+        let request = RemoveVolumeRequest { volume: volume.to_owned(), agent: agent.to_owned(), keeps_files };
         let call = async |channel| StacksClient::new(channel).remove_volume(request.clone()).await;
         // A repetition could delete the data of an instance that has started meanwhile.
         self.ask_leader(Delivery::AtMostOnce, call).await

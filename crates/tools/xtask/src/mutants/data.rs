@@ -147,9 +147,9 @@ pub(super) const TARGETS: &[Target] = &[
                 "prepare check_shared_roots check check_other_agents has_other_options refusal record",
             ),
             ("data/folder_id.rs", "matches has_inode_of"),
-            ("data/mark.rs", "loss is_replaced accept record_event"),
-            ("data/host_path.rs", "overlaps is_mounted deletion_refusal delete"),
-            ("data/requests.rs", "accept delete delete_host_path shares_files"),
+            ("data/mark.rs", "loss is_replaced accept record_event forget"),
+            ("data/host_path.rs", "is_mounted"),
+            ("data/requests.rs", "accept delete forget lock_unused"),
             ("data/seed.rs", "fill_once"),
             ("data/source.rs", "has_files"),
             ("data/watch.rs", "hold look"),
@@ -159,10 +159,6 @@ pub(super) const TARGETS: &[Target] = &[
             (
                 "ErrorKind::PermissionDenied with false in is_mounted",
                 "only refuses more starts; a test that runs as root cannot cause this error",
-            ),
-            (
-                "replace != with == in delete",
-                "concerns only the content of a mount point, which no test without root can create",
             ),
             (
                 "replace > with == in has_files",

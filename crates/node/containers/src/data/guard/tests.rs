@@ -21,7 +21,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use super::{DataMount, Scope, has_other_options, refusal};
 use crate::data::{
     AgentVolumes, Store, anonymous, directory, last_uses,
-    mark::{Loss, Mark, MarkedSource},
+    mark::{Loss, Mark},
     prepare,
     source::{Content, Source},
     watch::DataWatch,
@@ -145,6 +145,14 @@ impl Machine {
             }
         }
     }
+
+    /// Forgets a host path, and retries like [`Self::delete`].
+    async fn forget(&self, id: &VolumeId) {
+        while let Err(error) = self.volumes.forget(id, &BTreeSet::new()).await {
+            assert!(error.to_string().contains("a task uses it"), "{error}");
+            tokio::task::yield_now().await;
+        }
+    }
 }
 
 async fn end(watch: DataWatch, status: i32) {
@@ -199,7 +207,6 @@ async fn accepted_files_must_stay_and_a_long_path_leaves_room_for_the_way_out() 
     let (id, path) = machine.host_path(&"long/".repeat(100));
     fs::create_dir_all(path.join("base")).unwrap();
     fs::write(path.join("base/rows"), "1").unwrap();
-    assert!(machine.delete(&id).await.unwrap_err().contains("no instance has used it"));
     machine.volumes.accept(&id).await.unwrap();
     fs::remove_dir_all(&path).unwrap();
     assert!(machine.refusal(Use::Local, &id).await.unwrap().len() < 380);
@@ -232,6 +239,7 @@ async fn external_and_shared_volumes_must_exist() {
         assert!(machine.refusal(key, &id).await.unwrap().contains("does not exist"));
     }
     directory::create(&directory::of_volume(&machine.settings, "data")).unwrap();
+    assert!(machine.delete(&id).await.unwrap_err().contains("no instance has used it"));
     for key in [Use::External, Use::Shared] {
         assert_eq!(machine.refusal(key, &id).await, None);
     }
@@ -242,15 +250,13 @@ async fn a_shared_path_must_be_configured_and_mounted() {
     let machine = Machine::new();
     let (other, _) = machine.host_path("nfs2/db");
     assert!(machine.refusal(Use::Shared, &other).await.unwrap().contains("--shared-path"));
-    let (id, path) = machine.host_path("nfs/db");
+    let (id, _) = machine.host_path("nfs/db");
     assert!(machine.volumes.inspect(&id).await.unwrap().is_shared);
     assert!(machine.refusal(Use::Shared, &id).await.unwrap().contains("not mounted"));
     fs::create_dir(machine.root.join("nfs")).unwrap();
     assert!(machine.refusal(Use::Local, &id).await.unwrap().contains("not mounted"));
     fs::write(machine.root.join("nfs/file"), "").unwrap();
     assert_eq!(machine.refusal(Use::Shared, &id).await, None);
-    machine.write(&id, &path).await;
-    assert!(machine.delete(&id).await.unwrap_err().contains("shared"));
 }
 
 #[tokio::test]
@@ -297,27 +303,47 @@ async fn a_slot_keeps_its_anonymous_volumes_until_they_are_deleted() {
 }
 
 #[tokio::test]
-async fn a_deletion_spares_the_files_of_others() {
+async fn a_host_path_is_never_deleted() {
     let machine = Machine::new();
-    let (outer, outer_path) = machine.host_path("srv");
-    let (inner, inner_path) = machine.host_path("srv/db");
-    machine.write(&outer, &outer_path).await;
-    assert!(machine.volumes.delete(&outer, &[inner.clone()].into()).await.is_err());
-    machine.write(&inner, &inner_path).await;
-    assert!(machine.delete(&outer).await.unwrap_err().contains("overlaps"));
-    fs::remove_file(inner_path.join("rows")).unwrap();
-    machine.delete(&inner).await.unwrap();
-    machine.delete(&outer).await.unwrap();
-    assert!(!outer_path.exists());
+    let (id, path) = machine.host_path("db");
+    machine.write(&id, &path).await;
 
-    let (link, link_path) = machine.host_path("link");
-    fs::create_dir(&outer_path).unwrap();
-    symlink(&outer_path, &link_path).unwrap();
-    machine.write(&link, &link_path).await;
-    assert!(machine.delete(&link).await.unwrap_err().contains("symbolic link"));
-    let (work_dir, work_path) = machine.host_path("work");
-    machine.write(&work_dir, &work_path).await;
-    assert!(machine.delete(&work_dir).await.unwrap_err().contains("had files before"));
+    assert!(machine.delete(&id).await.unwrap_err().contains("never deletes a host path"));
+    assert!(machine.volumes.forget(&id, &[id.clone()].into()).await.is_err());
+    assert_eq!(machine.volumes.list().await.unwrap().len(), 1);
+
+    machine.forget(&id).await;
+    assert!(path.join("rows").exists());
+    assert!(machine.volumes.list().await.unwrap().is_empty());
+    assert!(machine.volumes.list_ids().await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn the_files_of_a_forgotten_host_path_are_used_only_after_they_are_accepted() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    machine.write(&id, &path).await;
+    machine.forget(&id).await;
+
+    let info = machine.volumes.inspect(&id).await.unwrap();
+    assert!(info.has_files && info.is_forgotten);
+    let refusal = machine.refusal(Use::Local, &id).await.unwrap();
+    assert!(refusal.contains("may be an old copy") && refusal.contains("assign shop"), "{refusal}");
+
+    machine.volumes.accept(&id).await.unwrap();
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
+}
+
+#[tokio::test]
+async fn a_forgotten_host_path_without_files_is_new_data() {
+    let machine = Machine::new();
+    let (id, path) = machine.host_path("db");
+    machine.write(&id, &path).await;
+    machine.forget(&id).await;
+    fs::remove_dir_all(&path).unwrap();
+
+    machine.write(&id, &path).await;
+    assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
 #[tokio::test]
@@ -403,16 +429,13 @@ async fn files_from_before_the_first_use_must_stay() {
 #[tokio::test]
 async fn the_mark_of_a_missing_volume_is_deleted_unless_a_task_uses_the_volume() {
     let machine = Machine::new();
-    let (of_path, path) = machine.host_path("db");
-    let in_docker = Source::Named(Store::Docker, "data".into());
+    let id = VolumeId::from("data");
+    let source = Source::Named(Store::Docker, "data".into());
+    machine.volumes.marks.update(&id, |mark| mark.entry(source).had_files = false).await.unwrap();
+    assert!(machine.volumes.delete(&id, &[id.clone()].into()).await.is_err());
 
-    for (id, source) in [(of_path, Source::HostPath(path)), ("data".into(), in_docker)] {
-        machine.volumes.marks.update(&id, |mark| mark.entry(source).began_empty = true).await.unwrap();
-        assert!(machine.volumes.delete(&id, &[id.clone()].into()).await.is_err());
-
-        machine.volumes.delete(&id, &["other".into()].into()).await.unwrap();
-        assert!(machine.volumes.list().await.unwrap().is_empty());
-    }
+    machine.delete(&id).await.unwrap();
+    assert!(machine.volumes.list().await.unwrap().is_empty());
 }
 
 #[tokio::test]
@@ -476,31 +499,18 @@ fn a_volume_must_have_its_declared_options_unless_it_is_external() {
     assert!(has_other_options(&mount(Scope::Local), &tmpfs));
     assert!(!has_other_options(&mount(Scope::External), &tmpfs));
 
-    let unused = Mark {
-        id: "data".into(),
-        stack: String::new(),
-        role: String::new(),
-        sources: Vec::new(),
-        held: Vec::new(),
-        volume_paths: BTreeSet::new(),
-        nested_paths: Default::default(),
-        was_bound: false,
-        uses: Vec::new(),
-    };
+    let unused = Mark::new("data".into());
     let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
     assert!(reason.contains("other `driver_opts`"), "{reason}");
 }
 
 #[test]
 fn a_volume_that_the_agent_cannot_read_is_recognized_by_its_time() {
-    let marked = MarkedSource {
-        source: Source::Named(Store::Docker, "data".into()),
-        folder: None,
-        had_files: true,
-        executors: Vec::new(),
-        created_at: Some("1".into()),
-        began_empty: true,
-    };
+    let mut mark = Mark::new("data".into());
+    let marked = mark.entry(Source::Named(Store::Docker, "data".into()));
+    marked.had_files = true;
+    marked.created_at = Some("1".into());
+
     let created_at = |time: &str| Content { created_at: Some(time.into()), ..Content::opaque() };
     assert_eq!(marked.loss(&created_at("1")), None);
     assert_eq!(marked.loss(&created_at("2")), Some(Loss::Replaced));

@@ -24,12 +24,14 @@ use super::{
 };
 use crate::{
     leader::volume_requests::{VolumeClient, VolumeRequestError},
-    operator::{ApiError, Operator},
+    operator::{ApiError, Operator, validation::invalid},
     security::{authorization::check_not_revoked, stacks::check_may_delete},
 };
 
 /// Maximum number of reported copies in a list. Agents whose reports exceed it count as silent.
 const COPIES_MAX: usize = 100_000;
+/// The error with which an agent of 0.1 answers [`Action::Forget`].
+const UNKNOWN_ACTION: &str = "the action is unknown";
 
 impl Operator<'_> {
     pub(super) fn volume_client(&self) -> VolumeClient<'_> {
@@ -132,13 +134,19 @@ impl Operator<'_> {
         )))
     }
 
-    /// Deletes the copy of a volume on one agent, and drops the record that names it.
+    /// Deletes the copy of a volume on one agent, and drops the record that names it. A host path is only
+    /// forgotten.
     pub(crate) async fn remove_volume(
         &self,
         request: RemoveVolumeRequest,
     ) -> Result<RemoveVolumeReply, ApiError> {
         let id = check_volume_id(&request.volume)?;
         let agent = AgentId::from(check_name("agent", &request.agent)?);
+        let is_host_path = id.host_path().is_some();
+        if request.keeps_files && !is_host_path {
+            return Err(invalid(format!("`keeps_files` is set, but {id} is no host path")).into());
+        }
+
         let is_gone = self.server.newest().state.remembered_agent(&agent).is_none();
         let listed = if is_gone {
             Ok(BTreeMap::new())
@@ -151,7 +159,7 @@ impl Operator<'_> {
         let host = state.host_of(&agent);
         let mut listed = listed.map_err(|error| {
             ApiError::Conflict(format!(
-                "cannot delete {id}: {host} {error}; wait for the agent, or give it up with `mesarch gone`"
+                "cannot remove {id}: {host} {error}; wait for the agent, or give it up with `mesarch gone`"
             ))
         })?;
         let info = listed.remove(&id);
@@ -170,12 +178,16 @@ impl Operator<'_> {
         }
         check_not_revoked(&self.context.caller)?;
 
-        if info.is_some() {
+        let is_deleted = info.is_some() && !is_host_path;
+        if is_deleted {
             self.delete_copy(&id, &agent, host).await?;
+        } else if info.is_some() {
+            self.forget_copy(&id, &agent, host).await?;
         }
+
         let forget = Command::ForgetVolume(ForgetVolume { volume: id, agent: agent.clone() });
         self.record(AuditSubject::Command(Box::new(forget))).await?;
-        Ok(RemoveVolumeReply { is_deleted: info.is_some() })
+        Ok(RemoveVolumeReply { is_deleted })
     }
 
     /// Fails if the next survey would take another copy for the data, once the recorded one is deleted.
@@ -185,7 +197,7 @@ impl Operator<'_> {
         let Some(other) = remaining_copy(state, id, &survey) else { return Ok(()) };
 
         Err(ApiError::Conflict(format!(
-            "the copy of {id} on {} would become the data; delete that copy first, or choose it with \
+            "the copy of {id} on {} would become the data; remove that copy first, or choose it with \
              `mesarch stack volume assign`",
             state.host_of(other)
         )))
@@ -202,6 +214,22 @@ impl Operator<'_> {
                 Err(ApiError::Unknown(format!("{host} may still be deleting {id}; repeat the command later")))
             }
             Err(error) => Err(ApiError::Conflict(format!("cannot delete {id}: {host} {error}"))),
+        }
+    }
+
+    async fn forget_copy(&self, id: &VolumeId, agent: &AgentId, host: &str) -> Result<(), ApiError> {
+        let volumes = BTreeSet::from([id.clone()]);
+        match self.volume_client().ask(agent, Action::Forget, &volumes).await {
+            Ok(_) => Ok(()),
+            Err(VolumeRequestError::TimedOut) => {
+                Err(ApiError::Unknown(format!("{host} may have forgotten {id}; repeat the command later")))
+            }
+            Err(VolumeRequestError::Failed(reason)) if reason == UNKNOWN_ACTION => {
+                Err(ApiError::Conflict(format!(
+                    "cannot forget {id}: the agent on {host} could only delete the files; upgrade it first"
+                )))
+            }
+            Err(error) => Err(ApiError::Conflict(format!("cannot forget {id}: {host} {error}"))),
         }
     }
 }

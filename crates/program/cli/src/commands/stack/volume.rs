@@ -4,7 +4,7 @@ use anyhow::{Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{VolumeCopies, VolumeCopy, volume_copy::State};
 use mesarch_proto::stack::{AssignVolume, change_request::Change};
-use mesarch_types::text::first_few;
+use mesarch_types::{data::VolumeId, text::first_few};
 
 use super::follower::UNKNOWN_STATE;
 use super::{StackName, pages};
@@ -23,7 +23,7 @@ Examples:
   mesarch stack volume assign shop data node2           use the copy that you have made on node2
   mesarch stack volume assign shop data node2 --empty   start there without the data
   mesarch stack volume rm shop shop_data --agent node1  delete the copy that `assign` has made old
-  mesarch stack volume rm shop shop:/srv/db             delete all copies
+  mesarch stack volume rm shop shop:/srv/db             forget a host path; its files stay
 
 A volume is a named volume, a writable host path, or all anonymous volumes of a service. Name it as `list` does; `assign` also takes its
 key in the file, its host path or its service. Its data stays on the agent of its first use, also after `mesarch stack rm`.";
@@ -59,7 +59,10 @@ Examples:
   mesarch stack volume rm shop shop_data                 all copies, also after `mesarch stack rm shop`
   mesarch stack volume rm shop shop_data --agent node1   only the copy on node1
 
-A service that still has the volume in its file starts with an empty one. If the agent is gone, only the record is dropped.";
+A service that still has the volume in its file starts with an empty one. If the agent is gone, only the record is dropped.
+
+A host path is only forgotten, also if the `driver_opts` of a volume bind it. Its files stay on the machine, and a service starts on
+them again only after `assign`.";
 
 #[derive(clap::Subcommand)]
 pub(super) enum Action {
@@ -87,14 +90,14 @@ pub(super) enum Action {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Deletes the data of a volume that no instance uses
+    /// Deletes the data of a volume that no instance uses. Only forgets a host path, whose files stay
     #[command(alias = "remove", after_help = RM_EXAMPLES)]
     Rm {
         #[command(flatten)]
         stack: StackName,
         /// Exact name of the volume, as `list` prints it
         volume: String,
-        /// Delete only the copy on the agent with exactly this host name or id
+        /// Remove only the copy on the agent with exactly this host name or id
         #[arg(long, value_name = "HOST", add = completion::agents())]
         agent: Option<String>,
         #[command(flatten)]
@@ -135,7 +138,10 @@ pub(super) async fn print_remaining(operator: &Operator, stack: &str) -> Result<
     if copies.iter().any(|copy| copy.state() == State::Conflict) {
         return print_line(&format!("this data stays, with copies that may differ: {remaining}"));
     }
-    print_line(&format!("this data stays: {remaining}; `mesarch stack volume rm {stack} VOLUME` deletes it"))
+
+    let has_host_path = copies.iter().any(|copy| VolumeId::from(copy.name.as_str()).host_path().is_some());
+    let effect = if has_host_path { "deletes a volume, and forgets a host path" } else { "deletes it" };
+    print_line(&format!("this data stays: {remaining}; `mesarch stack volume rm {stack} VOLUME` {effect}"))
 }
 
 /// Returns the copies of a stack's volumes, and warns if the list may be incomplete.
@@ -219,22 +225,32 @@ async fn remove(
     for copy in &copies {
         check_removable(copy)?;
     }
-    let all: Vec<String> = copies.iter().map(describe).collect();
-    let mut consequence = format!("deletes all files of {} for good", all.join(", "));
-    if copies.iter().any(|copy| copy.state() == State::Conflict) {
-        consequence += ", although this copy may be the real data";
-    }
-    confirmation.ask(target, &consequence)?;
+    let volume = VolumeId::from(id);
+    confirmation.ask(target, &describe_removal(&volume, &copies))?;
 
     for copy in &copies {
         let hostname = &copy.hostname;
         if operator.remove_volume(id, &copy.agent_id).await?.is_deleted {
             print_line(&format!("deleted {id} on {hostname}"))?;
+        } else if let Some(path) = volume.host_path() {
+            print_line(&format!("forgot {id} on {hostname}; its files stay there in {path}"))?;
         } else {
             print_line(&format!("dropped the record of {id} on {hostname}; no files were deleted"))?;
         }
     }
     Ok(())
+}
+
+/// Describes the effect of `rm`, for the question before it.
+fn describe_removal(id: &VolumeId, copies: &[VolumeCopy]) -> String {
+    let all = copies.iter().map(describe).collect::<Vec<_>>().join(", ");
+    let has_conflict = copies.iter().any(|copy| copy.state() == State::Conflict);
+    let doubt = if has_conflict { ", although this copy may be the real data" } else { "" };
+
+    match id.host_path() {
+        Some(path) => format!("forgets {all}{doubt}; the files stay in {path}"),
+        None => format!("deletes all files of {all} for good{doubt}"),
+    }
 }
 
 /// Returns the copies that `rm` deletes. Names must be exact: after a deletion, a short name could match

@@ -64,7 +64,7 @@ fn unmount(path: &Path) -> PathBuf {
 }
 
 #[tokio::test]
-async fn another_folder_with_files_is_neither_used_nor_deleted_until_it_is_accepted() {
+async fn another_folder_with_files_is_not_used_until_it_is_accepted() {
     let machine = Machine::new();
     let (id, path) = machine.host_path("db");
     machine.write(&id, &path).await;
@@ -73,7 +73,6 @@ async fn another_folder_with_files_is_neither_used_nor_deleted_until_it_is_accep
     assert_refused(&machine, &id, REPLACED).await;
     assert_refused(&machine, &id, "HOST`").await;
     assert!(machine.volumes.inspect(&id).await.unwrap().is_replaced);
-    assert!(machine.delete(&id).await.unwrap_err().contains(REPLACED));
 
     machine.volumes.accept(&id).await.unwrap();
     assert_eq!(machine.refusal(Use::Local, &id).await, None);
@@ -113,7 +112,7 @@ async fn a_folder_that_appears_with_the_first_container_is_known_before_a_power_
     fs::rename(seed, &path).unwrap();
 
     let instance = Instance::attach(&machine, &id, watch).await;
-    assert!(machine.volumes.delete(&id, &BTreeSet::new()).await.is_err(), "the task holds its lock");
+    assert!(machine.volumes.forget(&id, &BTreeSet::new()).await.is_err(), "the task holds its lock");
     instance.lose_power(&machine, &id).await;
 
     let disk = unmount(&path);

@@ -110,7 +110,7 @@ async fn a_mount_replaces_the_data_only_where_the_masters_have_asked() {
 async fn data_that_was_copied_to_the_agent_needs_a_path() {
     let machine = Machine::new();
     let source = Source::Named(Store::WorkDir, anonymous::name(&slot(), "/data"));
-    machine.volumes.marks.update(&slot(), |mark| mark.entry(source).began_empty = false).await.unwrap();
+    machine.volumes.marks.update(&slot(), |mark| mark.entry(source).had_files = true).await.unwrap();
 
     assert!(start(&machine, BOUND, &[]).await.unwrap_err().contains("add their paths"));
 }
