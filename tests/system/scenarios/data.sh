@@ -252,26 +252,6 @@ END
   sed --in-place 's/replicas: 2/replicas: 1/' shop.yml
   deploy 2
   prints first mesarch exec --no-stdin shop_notes.1 cat /data/note
-
-  : A new VOLUME inside a mounted volume does not hide its files, and does not outlast the rollback.
-  write_stack <<'END'
-services:
-  notes:
-    image: notes:${VERSION}
-    command: [sleep, "1000"]
-    restart: always
-    stop_grace_period: 1s
-    volumes: ["outer:/data"]
-    deploy: { update_config: { monitor: 0s }, restart_policy: { delay: 100ms } }
-volumes: { outer: {} }
-END
-  tar -C notes -c . | import_image 1 notes:3 'VOLUME /data/inner'
-  mesarch deactivate node2
-  deploy 2 --name=nested
-  mesarch exec --no-stdin nested_notes.1 sh -c 'mkdir /data/inner && echo second >/data/inner/note'
-  fails_with 'VOLUME /data/inner would hide' deploy 3 --name=nested
-  eventually prints second mesarch exec --no-stdin nested_notes.1 cat /data/inner/note
-  lacks data_inner engine 1 volume ls
 }
 
 # Writes a stack whose database has the host path /srv/db, and the further mounts in $1.
@@ -316,6 +296,15 @@ case_a_database_in_a_host_path_keeps_its_rows() {
   VERSION=17 mesarch stack deploy shop.yml --yes --detach
   eventually prints 'may be an old copy' mesarch stack status shop
   mesarch stack volume assign shop /srv/db node1 --yes
+  has_first_row
+
+  : A new VOLUME above the mount waits until the file lists it. The update rolls back.
+  engine 1 commit --change 'VOLUME /var/lib/postgresql' "$(engine 1 create postgres:17)" postgres:18
+  fails_with 'new VOLUME at /var/lib/postgresql,.* .- /var/lib/postgresql. to' deploy 18
+  has_first_row
+  lacks shop_db engine 1 volume ls
+  write_stack_with_path /var/lib/postgresql
+  deploy 18
   has_first_row
 }
 

@@ -29,10 +29,9 @@ pub(crate) async fn with_earlier(container: &Container, of_image: &[String]) -> 
     let mut all: Vec<String> = of_image.iter().map(|path| normalize(path)).collect();
     let Some(slot) = slot(container) else { return Ok(all) };
     let mark = Marks::new(&container.run.settings.work_dir).get(&slot).await?;
-    let present: BTreeSet<String> = all.iter().cloned().chain(declared(container)).collect();
 
     let is_copied_here = mark.stack.is_empty() && !mark.sources.is_empty();
-    if is_copied_here && present.is_empty() {
+    if is_copied_here && all.is_empty() && declared(container).is_empty() {
         return Err(refuse(
             MountRefusal::Mismatch,
             "its anonymous volumes were assigned to this agent, but its image has no VOLUME; add their paths \
@@ -40,26 +39,18 @@ pub(crate) async fn with_earlier(container: &Container, of_image: &[String]) -> 
         ));
     }
 
-    // With a new path, the program may look for its data there. A mount at the old path would hide that from
-    // the guard.
-    if present.is_subset(&mark.volume_paths) {
-        let mounted = mounted_paths(container);
-        let dropped = mark.volume_paths.difference(&present);
-        all.extend(dropped.filter(|path| has_volume(&mark, path) || mounted.contains(*path)).cloned());
+    for path in &mark.volume_paths {
+        if has_volume(&mark, path) && !all.contains(path) {
+            all.push(path.clone());
+        }
     }
     Ok(all)
 }
 
 /// Returns true if the slot of a mark has an anonymous volume for a container path.
-fn has_volume(mark: &Mark, path: &str) -> bool {
+pub(super) fn has_volume(mark: &Mark, path: &str) -> bool {
     let expected = name(&mark.id, path);
     mark.sources.iter().any(|marked| matches!(&marked.source, Source::Named(_, own) if *own == expected))
-}
-
-/// The container paths of a task's other volumes.
-fn mounted_paths(container: &Container) -> BTreeSet<String> {
-    let volumes = container.task.container.iter().flat_map(|info| &info.volumes);
-    volumes.map(|volume| normalize(&volume.container_path)).collect()
 }
 
 /// The container paths of a task's anonymous volumes, parents first. `mounted` has the paths of its other

@@ -1,9 +1,7 @@
 //! Checks the volumes of a task before its start, and creates those that are new.
 
-mod nested;
-
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeSet, HashMap},
     fs::File,
     io,
     path::Path,
@@ -18,10 +16,9 @@ use mesarch_proto::mesos::v1::{
 };
 use mesarch_types::data::{DataUse, MountRefusal, VolumeId, VolumeKind, bound_directory};
 
-use self::nested::NestedVolumes;
 use super::{
     anonymous, blocking_at, directory, host_path, last_use,
-    mark::{HeldPath, Loss, Mark, MarkedSource},
+    mark::{Loss, Mark, MarkedSource},
     named_volume, needs_docker, refuse,
     source::{AgentVolumes, Content, Source, Store},
     volumes_of,
@@ -66,7 +63,7 @@ pub(crate) async fn prepare(
     check_read_only_paths(container, store).await?;
     let mut watch = DataWatch::new(volumes.marks.clone());
     let mut contents = Vec::new();
-    let mut gets_empty_volume = false;
+    let mut marks = Vec::new();
     let unbound_slot = anonymous::unbound_slot(container);
     for mount in &mounts {
         if mount.scope != Scope::Shared {
@@ -82,15 +79,10 @@ pub(crate) async fn prepare(
             }
             volumes.accept_content(&mount.id).await?;
         }
-        gets_empty_volume |= !content.has_files && mark.find(&mount.source).is_none();
+        marks.push(mark);
         contents.push(content);
     }
-    let layout = Layout::of(container, &mounts, anonymous, of_image);
-    if unbound_slot.is_none() {
-        layout.check(&volumes, &stack, gets_empty_volume).await?;
-    }
-    let nested = NestedVolumes::of(container, &mounts, anonymous);
-    nested.check(&volumes).await?;
+    check_new_volumes(container, anonymous, &marks, &contents)?;
     if store == Store::Docker {
         check_other_agents(&volumes, container, &mounts).await?;
     }
@@ -112,9 +104,7 @@ pub(crate) async fn prepare(
             last_use::record(&volumes.marks, &id, uses).await?;
         }
     }
-    // This comes last, so that the anonymous volumes of a cancelled first start do not look like a change.
-    layout.record(&volumes).await?;
-    nested.record(&volumes).await?;
+    record_paths(&volumes, container, anonymous.iter().chain(of_image)).await?;
     Ok(watch)
 }
 
@@ -241,100 +231,59 @@ async fn check_shared_roots(container: &Container) -> io::Result<()> {
     Ok(())
 }
 
-/// The VOLUMEs that each volume of a task holds. Empty for a task whose anonymous volumes end with it.
-#[derive(Default)]
-struct Layout {
-    /// See [`HeldPath::user`].
-    users: Vec<String>,
-    /// See [`Mark::volume_paths`].
-    volume_paths: Vec<String>,
-    /// See [`Instructions::covered_paths`].
-    covered: Vec<String>,
-    held: BTreeMap<VolumeId, Vec<(String, Source)>>,
+/// Fails if the image gives a slot with data an anonymous volume that the slot has not had, and that the file
+/// does not list.
+fn check_new_volumes(
+    container: &Container,
+    anonymous: &[String],
+    marks: &[Mark],
+    contents: &[Content],
+) -> io::Result<()> {
+    let Some(slot) = anonymous::slot(container) else { return Ok(()) };
+    let unbound_slot = anonymous::unbound_slot(container);
+    let has_data = |(mark, content): &(&Mark, &Content)| {
+        content.has_files && mark.paths_of(&slot).is_some() && unbound_slot.as_ref() != Some(&mark.id)
+    };
+    let Some((data, _)) = marks.iter().zip(contents).find(has_data) else { return Ok(()) };
+
+    let is_known = |mark: &Mark, path: &str| {
+        mark.paths_of(&slot).is_some_and(|paths| paths.contains(path)) || anonymous::has_volume(mark, path)
+    };
+    let declared = anonymous::declared(container);
+    let mut new_paths = anonymous.to_vec();
+    new_paths.retain(|path| !declared.contains(path) && !marks.iter().any(|mark| is_known(mark, path)));
+    let Some(first) = new_paths.first() else { return Ok(()) };
+
+    let message = format!(
+        "the image has a new VOLUME at {}, which would start empty; if the program expects the data {} there, \
+         mount that data there; otherwise add the line `- {}` to the service's `volumes`",
+        shown(&new_paths.join(", ")),
+        shown(data.id.as_str()),
+        shown(first)
+    );
+    Err(refuse(MountRefusal::Mismatch, message))
 }
 
-impl Layout {
-    fn of(container: &Container, mounts: &[DataMount], anonymous: &[String], of_image: &[String]) -> Self {
-        let Some(slot) = anonymous::slot(container) else { return Self::default() };
-        let volume_paths: Vec<_> =
-            anonymous.iter().chain(of_image).map(|path| anonymous::normalize(path)).collect();
-        let mut held = BTreeMap::from([(slot, Vec::<(String, Source)>::new())]);
-        for mount in mounts {
-            let mut paths = container_paths(container, mount, anonymous);
-            paths.retain(|path| volume_paths.iter().any(|parent| Path::new(path).starts_with(parent)));
-            let pairs = paths.into_iter().map(|path| (path, mount.source.clone()));
-            held.entry(mount.id.clone()).or_default().extend(pairs);
-        }
-        let covered = container.instructions.covered_paths.clone();
-        Self { users: user_names(container), volume_paths, covered, held }
-    }
+/// Records the VOLUMEs and anonymous volumes of a slot in the marks of all its volumes.
+async fn record_paths(
+    volumes: &AgentVolumes,
+    container: &Container,
+    paths: impl Iterator<Item = &String>,
+) -> io::Result<()> {
+    let Some(slot) = anonymous::slot(container) else { return Ok(()) };
+    let paths: BTreeSet<_> = paths.map(|path| anonymous::normalize(path)).collect();
 
-    /// Fails if a source with files no longer holds its VOLUME, and another volume may take its role. That is
-    /// any new, empty volume, or for an anonymous volume, the one that now has its path.
-    async fn check(&self, volumes: &AgentVolumes, stack: &str, gets_empty_volume: bool) -> io::Result<()> {
-        for (id, held) in &self.held {
-            let mark = volumes.marks.get(id).await?;
-            for earlier in &mark.held {
-                if !self.users.contains(&earlier.user) || held.iter().any(|(path, _)| *path == earlier.path) {
-                    continue;
-                }
-                if id.kind() == VolumeKind::Slot && self.covered.contains(&earlier.path) {
-                    continue;
-                }
-                let is_displaced = id.kind() == VolumeKind::Slot
-                    && self.volume_paths.iter().any(|parent| Path::new(&earlier.path).starts_with(parent));
-                if !gets_empty_volume && !is_displaced {
-                    continue;
-                }
-
-                let had_files = mark.find(&earlier.source).is_some_and(|marked| marked.had_files);
-                if had_files || volumes.content(&earlier.source).await?.has_files {
-                    return Err(refuse(
-                        MountRefusal::Mismatch,
-                        format!(
-                            "it would get another volume in place of its data at {}, because the image's VOLUME or a mount has \
-                         changed; mount that data at the VOLUME, or start without it by `{} --empty`",
-                            shown(&earlier.path),
-                            assign_command(stack, id)
-                        ),
-                    ));
-                }
-            }
-        }
-        Ok(())
+    let ids: Vec<_> = volumes_of(&container.instructions).collect();
+    for id in ids {
+        let slot = slot.clone();
+        let paths = paths.clone();
+        let change = move |mark: &mut Mark| mark.record_paths(&slot, paths);
+        volumes.marks.update(&id, change).await?;
     }
-
-    async fn record(self, volumes: &AgentVolumes) -> io::Result<()> {
-        for (id, held) in self.held {
-            let users = self.users.clone();
-            let volume_paths = self.volume_paths.clone();
-            let change = move |mark: &mut Mark| {
-                if mark.id.kind() == VolumeKind::Slot {
-                    mark.volume_paths = volume_paths.into_iter().collect();
-                }
-                mark.held.retain(|earlier| !users.contains(&earlier.user));
-                for user in users {
-                    let entry = |(path, source)| HeldPath { user: user.clone(), path, source };
-                    mark.held.extend(held.iter().cloned().map(entry));
-                }
-                // An unchanged mark is not written.
-                mark.held.sort_by(|one, other| one.user.cmp(&other.user));
-            };
-            volumes.marks.update(&id, change).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
-/// The paths at which a task mounts a source.
-fn container_paths(container: &Container, mount: &DataMount, anonymous: &[String]) -> Vec<String> {
-    mount_points(container, mount, anonymous)
-        .into_iter()
-        .map(|(path, _)| anonymous::normalize(path))
-        .collect()
-}
-
-/// Like [`container_paths`], but as the task spells them, and with their modes.
+/// The paths at which a task mounts a source, with their modes.
 fn mount_points<'a>(
     container: &'a Container,
     mount: &DataMount,
@@ -371,22 +320,6 @@ fn data_uses(
         is_writable: mode == Mode::Rw,
     });
     uses.collect()
-}
-
-/// The names by which the marks know a task's program. See [`HeldPath::user`].
-fn user_names(container: &Container) -> Vec<String> {
-    let slot = anonymous::slot(container).map(|slot| slot.to_string());
-    slot.into_iter().chain(image_name(container).map(str::to_owned)).collect()
-}
-
-/// The name of a task's image, without its tag and its digest.
-fn image_name(container: &Container) -> Option<&str> {
-    let info = container.task.container.as_ref()?;
-    let of_docker = info.docker.as_ref().map(|docker| &docker.image);
-    let image = of_docker.or_else(|| Some(&info.mesos.as_ref()?.image.as_ref()?.docker.as_ref()?.name))?;
-    let tagged = image.split('@').next()?;
-    // The colon before a registry's port starts no tag.
-    Some(tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name))
 }
 
 /// Fails if an instance of another agent on the same Docker Engine writes to local data of the task.

@@ -44,12 +44,16 @@ pub(super) struct Mark {
     pub(super) stack: String,
     pub(super) role: String,
     pub(super) sources: Vec<MarkedSource>,
-    /// The VOLUMEs that the volume held at the last start of each user. An operator's acceptance clears them.
-    pub(super) held: Vec<HeldPath>,
-    /// For a slot, all VOLUMEs and anonymous volumes at its last start. They outlast an acceptance.
+    /// Version 0.1 requires this list. It is always empty.
+    #[serde(skip_deserializing)]
+    held: [(); 0],
+    /// For a slot, all VOLUMEs and anonymous volumes at its last start.
     pub(super) volume_paths: BTreeSet<String>,
-    /// For each [user](HeldPath::user), the paths of all anonymous volumes that it has had inside this one.
-    pub(super) nested_paths: BTreeMap<String, BTreeSet<String>>,
+    /// For each slot that has started with this volume, its `volume_paths` at that start. They outlast the
+    /// deletion of the slot's own mark. Version 0.1 has recorded only some of these paths, and has also used
+    /// the names of images as keys.
+    #[serde(rename = "nested_paths")]
+    paths_by_slot: BTreeMap<String, BTreeSet<String>>,
     /// False while only a slot that may leave the volume behind has used it.
     pub(super) was_bound: bool,
     /// The mounts at the last start of each slot that has used the volume, oldest first.
@@ -58,16 +62,6 @@ pub(super) struct Mark {
     /// clears it. Version 0.1 drops the field only in these two cases.
     #[serde(default)]
     pub(super) is_forgotten: bool,
-}
-
-/// A container path at which a source has held a VOLUME.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct HeldPath {
-    /// The id of a slot, or the name of an image without its version. Either may change while the program
-    /// stays the same.
-    pub(super) user: String,
-    pub(super) path: String,
-    pub(super) source: Source,
 }
 
 /// The record of one source of a volume.
@@ -208,9 +202,9 @@ impl Mark {
             stack: String::new(),
             role: String::new(),
             sources: Vec::new(),
-            held: Vec::new(),
+            held: [],
             volume_paths: BTreeSet::new(),
-            nested_paths: BTreeMap::new(),
+            paths_by_slot: BTreeMap::new(),
             was_bound: false,
             uses: Vec::new(),
             is_forgotten: false,
@@ -226,6 +220,24 @@ impl Mark {
     /// none has left files in it.
     pub(super) fn is_leftover(&self) -> bool {
         !self.was_bound || !self.sources.iter().any(MarkedSource::may_have_files)
+    }
+
+    /// The VOLUMEs and anonymous volumes of a slot at its last start with this volume; `None` before the
+    /// first such start.
+    pub(super) fn paths_of(&self, slot: &VolumeId) -> Option<&BTreeSet<String>> {
+        if self.id != *slot {
+            return self.paths_by_slot.get(slot.as_str());
+        }
+        if self.volume_paths.is_empty() { None } else { Some(&self.volume_paths) }
+    }
+
+    /// Sets the result of [`Self::paths_of`].
+    pub(super) fn record_paths(&mut self, slot: &VolumeId, paths: BTreeSet<String>) {
+        if self.id == *slot {
+            self.volume_paths = paths;
+        } else {
+            self.paths_by_slot.insert(slot.to_string(), paths);
+        }
     }
 
     pub(super) fn find(&self, source: &Source) -> Option<&MarkedSource> {

@@ -21,10 +21,10 @@
 //! The files of shared data are not marked, because its next user may start on an agent that has never seen
 //! it. The masters tell the agent that it was used, and it must then exist.
 //!
-//! Files that are still there can be bypassed: a new image has its VOLUME at another path, or a mount has
-//! moved. The mark of every volume therefore also records the VOLUMEs that it holds. A start fails if it
-//! loses one with files, and gets another volume in its place. An image that only drops a VOLUME counts as
-//! still having it.
+//! Files that are still there can be bypassed: a new image keeps its data in a VOLUME above, inside or beside
+//! the mount. The mark of every volume therefore also records the VOLUMEs of the slots that use it. A slot
+//! with data gets a further anonymous volume only if the file lists its path. An image that drops a VOLUME
+//! counts as still having it.
 //!
 //! One volume has several *sources* if it stands for the anonymous volumes of a slot, if a named volume binds
 //! its host path, or if its service has changed its runtime.
@@ -35,7 +35,6 @@
 //! | `folder_id.rs` | the identity of a folder |
 //! | `mark.rs` | the marks, their comparison with the content, and their locks |
 //! | `guard.rs` | the rules before a start |
-//! | `guard/nested.rs` | the rule for a new VOLUME inside another volume |
 //! | `last_use.rs` | the last mounts of each slot, for restored masters |
 //! | `seed.rs` | the first files of a volume that stands for a relative folder |
 //! | `watch.rs` | the updates of the marks at the start and the end of a task |

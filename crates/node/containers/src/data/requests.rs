@@ -99,7 +99,6 @@ impl AgentVolumes {
         let sources = self.possible_sources(&self.marks.get(id).await?).await?;
         let contents = self.contents(&sources).await?;
         let change = move |mark: &mut Mark| {
-            mark.held.clear();
             mark.is_forgotten = false;
             for (source, content) in sources.into_iter().zip(contents) {
                 if content.has_files || mark.find(&source).is_some() {

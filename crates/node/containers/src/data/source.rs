@@ -71,17 +71,6 @@ impl Content {
         if self.is_shared { None } else { self.folder }
     }
 
-    /// Returns true if a relative folder of the source has files, or if the agent cannot look into it.
-    pub(super) async fn has_files_in(&self, folder: &Path) -> io::Result<bool> {
-        let Some(root) = &self.path else { return Ok(self.has_files) };
-        let folder = folder.to_owned();
-        match blocking_at(root, move |root| folder_has_files(root, &folder)).await {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(true),
-            result => result,
-        }
-    }
-
     fn read(path: &Path) -> io::Result<Self> {
         let missing = Self { path: Some(path.to_owned()), ..Self::default() };
         let metadata = match fs::metadata(path) {
@@ -132,19 +121,6 @@ fn has_files(directory: &Path) -> io::Result<bool> {
         }
     }
     Ok(true)
-}
-
-/// Like [`has_files`], for a folder below `root`. A link on the way counts as a file, because its target is a
-/// path in a container.
-fn folder_has_files(root: &Path, folder: &Path) -> io::Result<bool> {
-    let mut path = root.to_owned();
-    for name in folder {
-        path.push(name);
-        if !fs::symlink_metadata(&path)?.is_dir() {
-            return Ok(true);
-        }
-    }
-    has_files(&path)
 }
 
 /// Returns true if the data directory of a Docker Engine has a volume. With `userns-remap`, the engine keeps

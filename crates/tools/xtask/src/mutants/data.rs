@@ -144,10 +144,11 @@ pub(super) const TARGETS: &[Target] = &[
             ("data/anonymous.rs", "slot"),
             (
                 "data/guard.rs",
-                "prepare check_shared_roots check check_other_agents has_other_options refusal record",
+                "prepare check_shared_roots check_new_volumes check_other_agents has_other_options refusal \
+                 record record_paths",
             ),
             ("data/folder_id.rs", "matches has_inode_of"),
-            ("data/mark.rs", "loss is_replaced accept record_event forget"),
+            ("data/mark.rs", "loss is_replaced accept record_event forget paths_of record_paths"),
             ("data/host_path.rs", "is_mounted"),
             ("data/requests.rs", "accept delete forget lock_unused"),
             ("data/seed.rs", "fill_once"),

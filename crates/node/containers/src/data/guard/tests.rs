@@ -11,9 +11,7 @@ use std::{
 
 use mesarch_mesos_api::command_exit::CommandExit;
 use mesarch_proto::instructions::{DataVolume, Instructions, MountOptions, TaskKind};
-use mesarch_proto::mesos::v1::{
-    ContainerInfo, TaskInfo, Volume, container_info::DockerInfo, volume::source::DockerVolume,
-};
+use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, Volume, volume::source::DockerVolume};
 use mesarch_types::data::{VolumeId, VolumeKind};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -29,7 +27,7 @@ use crate::data::{
 use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, Started};
 
 mod folders;
-mod nesting;
+mod images;
 mod slots;
 
 /// One instruction about a volume or a container path.
@@ -42,7 +40,6 @@ enum Use {
     Earlier,
     /// Marks the previous volume.
     Unbound,
-    Covered,
     Anonymous,
     WithOptions,
     NoData,
@@ -58,7 +55,6 @@ impl Use {
             Self::Shared => instructions.volumes.push(volume(id, Scope::Shared)),
             Self::Earlier => instructions.volumes.last_mut().unwrap().was_used = true,
             Self::Unbound => instructions.volumes.last_mut().unwrap().is_unbound = true,
-            Self::Covered => instructions.covered_paths.push(id),
             Self::Anonymous => instructions.anonymous_volumes.push(id),
             Self::WithOptions => {
                 instructions.mount_options.insert(String::new(), MountOptions::default());
@@ -346,56 +342,6 @@ async fn a_forgotten_host_path_without_files_is_new_data() {
     assert_eq!(machine.refusal(Use::Local, &id).await, None);
 }
 
-#[tokio::test]
-async fn a_volume_at_a_new_path_does_not_replace_the_data_until_that_is_accepted() {
-    let machine = Machine::new();
-    let slot = VolumeId::of_slot("shop", "db", 7);
-    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
-    machine.write(&slot, &path).await;
-    let container = Arc::new(machine.container(&[(Use::Local, &slot)]));
-    let start = async |paths: &[&str]| {
-        let paths: Vec<_> = paths.iter().map(ToString::to_string).collect();
-        prepare(&container, Store::WorkDir, &paths, &[]).await.map(drop).map_err(|error| error.to_string())
-    };
-    assert_eq!(start(&["/data", "/logs"]).await, Ok(()));
-    assert!(start(&["/new"]).await.unwrap_err().contains("another volume in place of its data at /data"));
-    machine.volumes.accept(&slot).await.unwrap();
-    assert_eq!(start(&["/new"]).await, Ok(()));
-    assert!(path.join("rows").exists());
-}
-
-#[tokio::test]
-async fn a_moved_volume_of_the_image_does_not_bypass_mounted_data_until_that_is_accepted() {
-    for (key, name) in [(Use::Local, "db"), (Use::Shared, "nfs/db")] {
-        let machine = Machine::new();
-        fs::create_dir_all(machine.root.join("nfs/other")).unwrap();
-        let (id, path) = machine.host_path(name);
-        // The task mounts the host path at /data. Its image has one VOLUME.
-        let start = async |service: &str, image: &str, volume: &str| {
-            let slot = VolumeId::of_slot("shop", service, 7);
-            let mut container = machine.container(&[(key, &id), (Use::Local, &slot)]);
-            let info = container.task.container.as_mut().unwrap();
-            info.volumes[0].container_path = "/data".to_owned();
-            info.docker = Some(DockerInfo { image: image.to_owned(), ..DockerInfo::default() });
-            let of_image = [volume.to_owned()];
-            let anonymous = anonymous::paths(&container, &of_image, &["/data".to_owned()]);
-            let prepared = prepare(&Arc::new(container), Store::WorkDir, &anonymous, &of_image).await;
-            prepared.map(drop).map_err(|error| error.to_string())
-        };
-        assert_eq!(start("db", "hub:5000/db:1", "/data/").await, Ok(()));
-        fs::write(path.join("rows"), "1").unwrap();
-        assert_eq!(start("backup", "hub:5000/tool", "/new").await, Ok(()), "this is another program");
-        for (service, image) in [("db", "fork:1"), ("renamed", "hub:5000/db:2@sha256:0")] {
-            let refusal = start(service, image, "/new").await.unwrap_err();
-            assert!(refusal.contains("its data at /data") && refusal.contains("HOST --empty"), "{refusal}");
-        }
-        let listed = machine.volumes.list().await.unwrap();
-        assert_eq!(listed.iter().any(|info| info.id == id.as_str()), key == Use::Local);
-        machine.volumes.accept(&id).await.unwrap();
-        assert_eq!(start("db", "hub:5000/db:2", "/new").await, Ok(()));
-    }
-}
-
 #[test]
 fn only_a_mount_at_the_same_path_covers_a_volume_of_the_image() {
     let machine = Machine::new();
@@ -436,19 +382,6 @@ async fn the_mark_of_a_missing_volume_is_deleted_unless_a_task_uses_the_volume()
 
     machine.delete(&id).await.unwrap();
     assert!(machine.volumes.list().await.unwrap().is_empty());
-}
-
-#[tokio::test]
-async fn a_task_may_give_up_a_volume_if_it_gets_no_new_one() {
-    let machine = Machine::new();
-    let slot = VolumeId::of_slot("shop", "db", 7);
-    let path = directory::content(&directory::of_volume(&machine.settings, &anonymous::name(&slot, "/data")));
-    machine.write(&slot, &path).await;
-
-    let container = Arc::new(machine.container(&[(Use::Local, &slot)]));
-    let paths = ["/data", "/logs"].map(str::to_owned);
-    prepare(&container, Store::WorkDir, &paths, &[]).await.unwrap();
-    prepare(&container, Store::WorkDir, &paths[1..], &[]).await.unwrap();
 }
 
 /// Plays a Docker Engine that only tells its version and lists these containers.

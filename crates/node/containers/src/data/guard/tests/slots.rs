@@ -44,8 +44,7 @@ async fn an_unbound_slot_starts_without_its_data() {
     machine.write(&slot(), &folder(&machine)).await;
 
     start(&machine, BOUND, &["/new"]).await.unwrap_err();
-    assert_eq!(start(&machine, UNBOUND, &["/new"]).await.unwrap(), ["/new"]);
-    assert!(folder(&machine).join("rows").exists());
+    assert_eq!(start(&machine, UNBOUND, &["/new"]).await.unwrap(), ["/data", "/new"]);
 }
 
 #[tokio::test]
@@ -80,7 +79,7 @@ async fn an_image_without_a_volume_gets_the_data_until_it_is_deleted() {
     assert_eq!(start(&machine, BOUND, &[]).await.unwrap(), ["/data"]);
 
     // An update to a VOLUME at another path fails, and is rolled back.
-    assert!(start(&machine, BOUND, &["/new"]).await.unwrap_err().contains("its data at /data"));
+    assert!(start(&machine, BOUND, &["/new"]).await.unwrap_err().contains("new VOLUME at /new"));
     assert_eq!(start(&machine, BOUND, &[]).await.unwrap(), ["/data"]);
 
     machine.volumes.accept(&slot()).await.unwrap();
@@ -89,21 +88,6 @@ async fn an_image_without_a_volume_gets_the_data_until_it_is_deleted() {
 
     machine.delete(&slot()).await.unwrap();
     assert!(start(&machine, BOUND, &[]).await.unwrap().is_empty());
-}
-
-#[tokio::test]
-async fn a_mount_replaces_the_data_only_where_the_masters_have_asked() {
-    let machine = Machine::new();
-    machine.write(&slot(), &folder(&machine)).await;
-    let (empty, _) = machine.host_path("empty");
-
-    for (path, starts) in [("/other", false), ("/data", true)] {
-        let container =
-            machine.container(&[(Use::Local, &slot()), (Use::Local, &empty), (Use::Covered, &path.into())]);
-        let prepared = prepare(&Arc::new(container), Store::WorkDir, &[], &["/data".to_owned()]).await;
-        assert_eq!(prepared.is_ok(), starts, "{path}");
-    }
-    assert!(folder(&machine).join("rows").exists());
 }
 
 #[tokio::test]
