@@ -72,12 +72,6 @@ pub(crate) fn slot(container: &Container) -> Option<VolumeId> {
     volumes_of(&container.instructions).find(|id| id.kind() == VolumeKind::Slot)
 }
 
-/// The id of the task's slot, if the task may start without the content of its anonymous volumes.
-pub(super) fn unbound_slot(container: &Container) -> Option<VolumeId> {
-    let unbound = container.instructions.volumes.iter().find(|volume| volume.is_unbound)?;
-    Some(VolumeId::from(unbound.id.as_str()))
-}
-
 /// The name of the volume that a slot keeps for a container path, such as `shop_db_var_lib_data-1f0c…`.
 pub(crate) fn name(slot: &VolumeId, path: &str) -> String {
     let service = slot.as_str().split('@').next().unwrap_or_default();

@@ -34,7 +34,7 @@
 //! | `source.rs` | the three kinds of sources, and a look at their content |
 //! | `folder_id.rs` | the identity of a folder |
 //! | `mark.rs` | the marks, their comparison with the content, and their locks |
-//! | `guard.rs` | the rules before a start |
+//! | `guard.rs` | the table of the rules before a start, and the stages that apply them |
 //! | `last_use.rs` | the last mounts of each slot, for restored masters |
 //! | `seed.rs` | the first files of a volume that stands for a relative folder |
 //! | `watch.rs` | the updates of the marks at the start and the end of a task |
@@ -103,9 +103,15 @@ struct MountError {
     message: String,
 }
 
+impl From<MountError> for io::Error {
+    fn from(error: MountError) -> Self {
+        Self::other(error)
+    }
+}
+
 /// Creates an error in which [`mount_refusal`] finds `refusal`.
 pub(crate) fn refuse(refusal: MountRefusal, message: impl Into<String>) -> io::Error {
-    io::Error::other(MountError { refusal, message: message.into() })
+    MountError { refusal, message: message.into() }.into()
 }
 
 /// Returns the reason for the masters if a start has failed because of a mount.

@@ -142,10 +142,14 @@ pub(super) const TARGETS: &[Target] = &[
         tests: &["data::"],
         functions: &[
             ("data/anonymous.rs", "slot"),
+            ("data/guard.rs", "prepare lock"),
+            ("data/guard/actions.rs", "apply record_source record_paths"),
+            ("data/guard/facts.rs", "look loss find_unmounted_path"),
             (
-                "data/guard.rs",
-                "prepare check_shared_roots check_new_volumes check_other_agents has_other_options refusal \
-                 record record_paths",
+                "data/guard/rules.rs",
+                "decide check_source unmounted_shared_path other_options missing_external_volume lost_folder \
+                 forgotten_files other_runtime undeclared_shared_path missing_shared_data new_image_volume \
+                 is_existing_data has_had_path other_writer",
             ),
             ("data/folder_id.rs", "matches has_inode_of"),
             ("data/mark.rs", "loss is_replaced accept record_event forget paths_of record_paths"),

@@ -1,7 +1,7 @@
 //! Tests of the rules for data, with host paths and named volumes in a temporary directory.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::BTreeSet,
     fs,
     os::unix::{fs::symlink, net::UnixListener},
     path::{Path, PathBuf},
@@ -10,13 +10,12 @@ use std::{
 };
 
 use mesarch_mesos_api::command_exit::CommandExit;
-use mesarch_proto::instructions::{DataVolume, Instructions, MountOptions, TaskKind};
-use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, Volume, volume::source::DockerVolume};
+use mesarch_proto::instructions::{DataVolume, Instructions, MountOptions, TaskKind, data_volume::Scope};
+use mesarch_proto::mesos::v1::{ContainerInfo, TaskInfo, Volume, volume::Mode};
 use mesarch_types::data::{VolumeId, VolumeKind};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use super::{DataMount, Scope, has_other_options, refusal};
 use crate::data::{
     AgentVolumes, Store, anonymous, directory, last_uses,
     mark::{Loss, Mark},
@@ -28,6 +27,7 @@ use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, 
 
 mod folders;
 mod images;
+mod refusals;
 mod slots;
 
 /// One instruction about a volume or a container path.
@@ -214,7 +214,7 @@ async fn a_read_only_host_path_must_exist_unless_the_stack_writes_it() {
     let (id, path) = machine.host_path("site");
     let start = async |key: Use, store: Store| {
         let mut container = machine.container(&[(key, &id)]);
-        container.task.container.as_mut().unwrap().volumes[0].set_mode(super::Mode::Ro);
+        container.task.container.as_mut().unwrap().volumes[0].set_mode(Mode::Ro);
         prepare(&Arc::new(container), store, &[], &[]).await.map(drop).map_err(|error| error.to_string())
     };
     assert_eq!(start(Use::NoData, Store::Docker).await, Ok(()), "the engine decides");
@@ -415,26 +415,6 @@ async fn no_task_starts_while_a_container_of_another_agent_writes_its_data() {
         assert_eq!(refusal.is_some(), is_refused, "{refusal:?}");
         assert!(refusal.is_none_or(|error| error.to_string().contains("`docker stop old`")));
     }
-}
-
-#[test]
-fn a_volume_must_have_its_declared_options_unless_it_is_external() {
-    let mount = |scope| DataMount {
-        id: "data".into(),
-        scope,
-        source: Source::Named(Store::Docker, "data".into()),
-        declared: DockerVolume::default(),
-        was_used: false,
-    };
-    let plain = Content { options: Some(HashMap::new()), ..Content::opaque() };
-    let tmpfs = Content { options: Some([("type".into(), "tmpfs".into())].into()), ..Content::opaque() };
-    assert!(!has_other_options(&mount(Scope::Local), &plain));
-    assert!(has_other_options(&mount(Scope::Local), &tmpfs));
-    assert!(!has_other_options(&mount(Scope::External), &tmpfs));
-
-    let unused = Mark::new("data".into());
-    let reason = refusal(&Settings::default(), "shop", &mount(Scope::Local), &unused, &tmpfs).unwrap();
-    assert!(reason.contains("other `driver_opts`"), "{reason}");
 }
 
 #[test]
