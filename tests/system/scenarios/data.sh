@@ -316,14 +316,16 @@ services:
 volumes: { docker-data: {} }
 END
 
-  : An engine without its socket may have the volume.
+  : An engine without its socket may have an external volume, but holds up no new one.
   eventually test -e a2/meta/docker-engine
   mv docker2.sock hidden.sock
   mesarch deactivate node2
-  VERSION=1 mesarch stack deploy shop.yml --yes --detach
-  eventually prints 'node2 may have its data shop_docker-data' mesarch stack status shop
+  echo '{ name: old, services: { db: { image: "postgres:17", volumes: ["old:/old"] } }, volumes: { old: { external: true } } }' >old.yml
+  mesarch stack deploy old.yml --yes --detach
+  eventually prints 'node2 may have its data old' mesarch stack status old
+  mesarch stack rm old --yes
+  deploy 1
   mv hidden.sock docker2.sock
-  eventually prints 'named ready node1' slots
   mesarch reactivate node2
   create_databases named
 

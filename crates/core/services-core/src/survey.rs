@@ -1,8 +1,8 @@
 //! Finds the data of volumes by asking the agents: before the first use, because it may be there from Docker
 //! Compose, and after a restore, because it may have moved since the backup.
 //!
-//! An agent that could not look may have the data, so the survey has no result without it. Only declared or
-//! known data waits for that: most images have no VOLUME, and one sick agent must not hold up their services.
+//! An agent that could not look may have the data, so the survey has no result without it. A new volume
+//! does not wait for that, because one machine that is switched off must not hold up all new services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -234,13 +234,12 @@ fn judge(
     }
 
     let mut with_data = copies(|finding| finding.has_data);
-    let is_data = id.kind() != VolumeKind::Slot || known.is_some() || !with_data.is_empty();
     // A new agent on the same machine looks in place of the old one.
     let may_answer = |agent: &AgentId| state.remembered_agent(agent).is_some() && !is_replaced(state, agent);
     // Several copies need a choice, whatever further agents have.
-    if is_data
-        && with_data.len() < 2
+    if with_data.len() < 2
         && let Some(agent) = silent.iter().copied().find(|agent| may_answer(agent))
+        && (!with_data.is_empty() || is_expected(state, id, usage))
     {
         return SurveyResult::Unanswered(agent.clone());
     }
@@ -260,6 +259,15 @@ fn judge(
             with_data.extend(first_shared.cloned());
             SurveyResult::Copies(with_data)
         }
+    }
+}
+
+/// Returns true if a definition or the history of a volume says that its data may exist already.
+fn is_expected(state: &State, id: &VolumeId, usage: VolumeUse) -> bool {
+    match id.kind() {
+        VolumeKind::Path(_) => true,
+        VolumeKind::Named(_) => usage == VolumeUse::External || state.has_history(id),
+        VolumeKind::Slot => state.volume(id).is_some(),
     }
 }
 

@@ -347,7 +347,7 @@ fn the_plan_says_where_the_data_is_and_names_silent_agents() {
     assert_eq!(notes(cluster.clone().finds("data", 1, files())), ["its data data is on node1"]);
     cluster.simulation.survey.silent = [cluster.agents[1].clone()].into();
     cluster.lose(&cluster.agents[1].clone());
-    let expected = "its data data has no agent yet; no answer from node1, which may have it";
+    let expected = "its data data starts empty, probably on node0; no answer from node1, which may have it";
     assert!(notes(&mut cluster).contains(&expected.to_owned()));
 }
 

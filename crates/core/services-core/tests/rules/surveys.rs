@@ -1,6 +1,9 @@
 //! Agents that cannot look for data, that refuse it, or that have a further copy.
 
-use mesarch_proto::report::{EndCause, InstanceReport};
+use mesarch_proto::{
+    report::{EndCause, InstanceReport},
+    stack as pb,
+};
 use mesarch_services_core::{Finding, find_conflicts, locate, remaining_copy};
 use mesarch_state::{
     Command,
@@ -21,26 +24,82 @@ fn failed() -> Finding {
     Finding { has_failed: true, ..Finding::default() }
 }
 
-#[test]
-fn rule_12_a_first_start_waits_for_an_agent_that_could_not_look() {
+/// Two clusters whose second agent cannot look for a volume.
+fn without_answer(volume: &str) -> [Cluster; 2] {
     let mut silent = Cluster::new(2);
     silent.simulation.survey.silent = [silent.agents[1].clone()].into();
     let mut without_engine = Cluster::new(2);
-    without_engine.finds("data", 1, failed());
+    without_engine.finds(volume, 1, failed());
+    [silent, without_engine]
+}
 
-    for mut cluster in [silent, without_engine] {
-        assert_eq!(cluster.deploy(&[with_volume(db("v1"))]).run(60), [""; 0]);
+#[test]
+fn rule_12_the_first_use_of_a_host_path_waits_for_an_agent_that_could_not_look() {
+    for mut cluster in without_answer(PATH) {
+        assert_eq!(cluster.deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60), [""; 0]);
         assert!(cluster.reason().starts_with("node1 may have its data"), "{}", cluster.reason());
-        assert_eq!(cluster.clone().assign("data", 0).run(60), ["0 +db.1 v1"]);
+        assert_eq!(cluster.clone().assign(PATH, 0).run(60), ["0 +db.1 v1"]);
 
         let mut given_up = cluster.clone();
         given_up.apply(Command::MarkAgentGone(MarkAgentGone { agent: cluster.agents[1].clone() }));
         assert_eq!(given_up.run(60), ["0 +db.1 v1"]);
 
         cluster.simulation.survey.silent.clear();
-        cluster.finds("data", 1, files()).run(60);
+        cluster.finds(PATH, 1, files()).run(60);
         assert_eq!(cluster.host_of("db"), 1);
     }
+}
+
+#[test]
+fn rule_12_a_new_named_volume_waits_for_no_agent() {
+    for mut cluster in without_answer("data") {
+        assert_eq!(cluster.deploy(&[with_volume(db("v1"))]).run(60), ["0 +db.1 v1"]);
+    }
+}
+
+/// Deploys `db`, and checks that it waits for a silent agent that may have the volume `data`.
+#[track_caller]
+fn assert_awaits_silent_agent(mut cluster: Cluster, db: pb::Service) {
+    cluster.simulation.survey.silent = [cluster.agents[1].clone()].into();
+    cluster.deploy(&[db]).run(60);
+    assert!(cluster.reason().starts_with("node1 may have its data data"), "{}", cluster.reason());
+}
+
+#[test]
+fn rule_12_a_named_volume_waits_if_it_is_external_or_another_agent_has_files() {
+    let external = pb::Service { external_volumes: vec!["data".into()], ..with_volume(db("v1")) };
+    assert_awaits_silent_agent(Cluster::new(2), external);
+
+    let mut with_copy = Cluster::new(2);
+    with_copy.finds("data", 0, files());
+    assert_awaits_silent_agent(with_copy, with_volume(db("v1")));
+}
+
+#[test]
+fn rule_12_a_named_volume_waits_if_a_service_has_used_it_without_a_record() {
+    let logs = with_volume(service("logs", "v1", 1));
+    let ephemeral = Cluster::with(&[pb::Service { is_ephemeral: true, ..logs.clone() }]);
+    let on_each_agent = Cluster::with(&[global(logs)]);
+    let mut removed = on_each_agent.clone();
+    removed.change(StackChange::Remove).run(60);
+
+    for cluster in [ephemeral, on_each_agent, removed] {
+        assert_awaits_silent_agent(cluster, with_volume(db("v1")));
+    }
+}
+
+#[test]
+fn rule_19_a_volume_that_the_backup_lacks_waits_for_the_agent_of_its_instance() {
+    let backup = Cluster::with(&[db("v1")]);
+    let mut present = backup.clone();
+    present.finds("data", 1, files()).deploy(&[with_volume(db("v1"))]).run(60);
+
+    let mut cluster = restore(backup, &present);
+    assert!(cluster.state().has_history(&"data".into()));
+    assert!(!cluster.state().has_history(&"other".into()));
+
+    cluster.simulation.survey.silent = [cluster.agents[1].clone()].into();
+    assert_eq!(cluster.deploy(&[with_volume(db("v1"))]).run(60), [""; 0]);
 }
 
 #[test]

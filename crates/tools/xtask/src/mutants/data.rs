@@ -69,6 +69,7 @@ pub(super) const TARGETS: &[Target] = &[
                  record_refusal",
             ),
             ("model/stack/definition.rs", "is_always_stop_first"),
+            ("model/stack/history.rs", "has_history has_used_without_record"),
             ("model/stack/volume.rs", "admits"),
         ],
         accepted: &[],
@@ -104,7 +105,7 @@ pub(super) const TARGETS: &[Target] = &[
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),
             ("placement/choice.rs", "check_other_writers"),
             ("replacement.rs", "stops_first must_return awaited_until"),
-            ("survey.rs", "locate find_conflicts remaining_copy judge distinct_copies"),
+            ("survey.rs", "locate find_conflicts remaining_copy judge is_expected distinct_copies"),
             ("task.rs", "data_volumes"),
             ("transition.rs", "awaited remove"),
             (

@@ -8,6 +8,7 @@
 
 mod consent;
 mod definition;
+mod history;
 mod removed;
 mod run_request;
 mod run_tasks;

@@ -61,6 +61,11 @@ impl RemovedStack {
         self.is_of(&stack.name, &stack.role)
     }
 
+    pub(super) fn has_used(&self, id: &VolumeId) -> bool {
+        let mut reported = self.since_backup.iter().flat_map(SinceBackup::uses);
+        self.uses.iter().any(|former| former.id == *id) || reported.any(|used| used.volume == *id)
+    }
+
     /// Prepares the record in a backup for the reports. The stack may have been deployed again.
     pub(super) fn expect_reports(&mut self, version: Epoch, awaits_reports: bool) {
         let services = self.uses.iter().map(|former| former.service.clone()).collect();

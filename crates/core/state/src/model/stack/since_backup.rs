@@ -112,6 +112,10 @@ impl SinceBackup {
         has_changed
     }
 
+    pub(super) fn uses(&self) -> impl Iterator<Item = &DataUse> {
+        self.starts.values().flat_map(|last| &last.uses)
+    }
+
     /// Drops the uses that need no more protection.
     pub(super) fn settle(&mut self, is_settled: impl Fn(&DataUse) -> bool) {
         for last in self.starts.values_mut() {
@@ -156,8 +160,7 @@ impl Stack {
 
     /// The reported uses that no instance has continued, and that no request has given up.
     pub fn reported_uses(&self) -> impl Iterator<Item = &DataUse> {
-        let starts = self.since_backup.iter().flat_map(|record| record.starts.values());
-        starts.flat_map(|last| &last.uses)
+        self.since_backup.iter().flat_map(SinceBackup::uses)
     }
 
     fn has_successor(&self, used: &DataUse) -> bool {
