@@ -4,16 +4,17 @@ use mesarch_proto::stack as pb;
 use mesarch_services_core::{Finding, compile, end_conflict, framework_spec, running_users};
 use mesarch_state::{
     Command, Outcome,
-    command::{DeactivateAgent, StackChange, StepStack, SurveyResult},
+    command::{DeactivateAgent, ForgetVolume, StackChange, StepStack, SurveyResult},
     model::stack::{Location, Revision, WaitReason},
     outcome::StackError,
 };
-use mesarch_types::{AgentCondition, TaskState};
+use mesarch_types::{AgentCondition, Role, TaskState};
 use serde_json::json;
 
 use crate::{
     agents::restore,
     cluster::*,
+    consent::database,
     data::{PATH, db, files, moved_after_backup, shared, with_path},
 };
 
@@ -45,6 +46,30 @@ fn the_instructions_tell_the_agent_how_to_guard_a_volume() {
         cluster.finds("data", 0, finding).deploy(&[service]).run(1);
         assert_eq!(cluster.guarded_data("db")[0], expected);
         assert_eq!(instructions(&cluster.task("db")).stack, "shop");
+    }
+}
+
+#[test]
+fn a_removed_stack_leaves_its_local_volumes_to_its_role_until_they_are_deleted() {
+    for (service, is_left) in [
+        (database("data:/data"), true),
+        (global(database("data:/data")), true),
+        (global(database("nfs-a:/data")), false),
+        (database("/srv/db:/data"), false),
+        (ephemeral(database("data:/data")), false),
+    ] {
+        let mut cluster = Cluster::with(std::slice::from_ref(&service));
+        let agent = cluster.task("db").agent;
+        cluster.change(StackChange::Remove).run(60);
+        assert_eq!(
+            cluster.state().volumes_left_by(SHOP).contains_key(&Role::from(SHOP)),
+            is_left,
+            "{service:?}"
+        );
+        assert!(cluster.state().volumes_left_by("other").is_empty());
+
+        cluster.apply(Command::ForgetVolume(ForgetVolume { volume: "data".into(), agent }));
+        assert!(cluster.state().volumes_left_by(SHOP).is_empty());
     }
 }
 

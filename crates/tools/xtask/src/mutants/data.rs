@@ -69,7 +69,8 @@ pub(super) const TARGETS: &[Target] = &[
                  record_refusal",
             ),
             ("model/stack/definition.rs", "is_always_stop_first"),
-            ("model/stack/history.rs", "has_history has_used_without_record"),
+            ("model/stack/history.rs", "volumes_left_by has_history has_used_without_record"),
+            ("model/stack/removed.rs", "record_global_volumes"),
             ("model/stack/volume.rs", "admits"),
         ],
         accepted: &[],
@@ -194,7 +195,7 @@ pub(super) const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["operator::stacks"],
         functions: &[
-            ("operator/stacks/request.rs", "check_no_duplicate"),
+            ("operator/stacks/request.rs", "check_name_keeps_role check_no_duplicate"),
             ("operator/stacks/volumes.rs", "check_has_files check_unused"),
         ],
         accepted: &[],

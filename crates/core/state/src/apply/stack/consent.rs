@@ -9,6 +9,7 @@ use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{Role, cbor, data::DataUse};
 
 use crate::{
+    LEVEL_2,
     apply_context::ApplyContext,
     change::Change,
     model::stack::{Consent, RemovedStack, Risks, Stack},
@@ -107,7 +108,10 @@ impl ApplyContext<'_> {
 
     /// Begins the removal of a stack, and records its uses of data for the next stack with its name.
     pub(super) fn begin_removal(&mut self, stack: &mut Stack) {
-        if let Some(removed) = self.state.record_of_removal(stack) {
+        if let Some(mut removed) = self.state.record_of_removal(stack) {
+            if self.state.level() >= LEVEL_2 {
+                removed.record_global_volumes(stack);
+            }
             self.state.removed_stacks.push_back(removed);
             self.prune_removed_stacks();
         }

@@ -315,6 +315,7 @@ impl State {
             uses,
             mount_points,
             since_backup,
+            global_volumes: BTreeSet::new(),
         })
     }
 

@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_types::{Epoch, Role, data::VolumeId};
+use mesarch_types::{Epoch, Role, cbor, data::VolumeId};
 use minicbor::{Decode, Encode};
 
-use super::{SinceBackup, Stack};
+use super::{SinceBackup, Stack, VolumeUse};
 
 /// The container paths of the mounts and anonymous volumes, by service.
 pub(super) type MountPoints = BTreeMap<String, BTreeSet<String>>;
@@ -26,6 +26,9 @@ pub(crate) struct RemovedStack {
     /// `None` before a restore.
     #[n(4)]
     pub(crate) since_backup: Option<SinceBackup>,
+    /// The local data of its global services, which has no other record.
+    #[cbor(n(5), default, skip_if = "cbor::is_default")]
+    pub(super) global_volumes: BTreeSet<VolumeId>,
 }
 
 /// The stored form of `Use` in `consent.rs`, which explains the fields.
@@ -50,7 +53,25 @@ pub(super) struct FormerUse {
 impl RemovedStack {
     /// Returns the record of a stack that only the agents remember.
     pub(crate) fn from_reports(name: String, role: Role, reports: SinceBackup) -> Self {
-        Self { name, role, uses: Vec::new(), mount_points: MountPoints::new(), since_backup: Some(reports) }
+        Self {
+            name,
+            role,
+            uses: Vec::new(),
+            mount_points: MountPoints::new(),
+            since_backup: Some(reports),
+            global_volumes: BTreeSet::new(),
+        }
+    }
+
+    /// Records the local data of the global services. `stack` is from before the removal.
+    pub(crate) fn record_global_volumes(&mut self, stack: &Stack) {
+        for former in &self.uses {
+            let Some(spec) = stack.target_spec(&former.service) else { continue };
+            let is_shared = spec.template.volumes.get(former.id.as_str()) == Some(&VolumeUse::Shared);
+            if spec.is_global && !is_shared {
+                self.global_volumes.insert(former.id.clone());
+            }
+        }
     }
 
     pub(crate) fn is_of(&self, name: &str, role: &Role) -> bool {
@@ -76,6 +97,7 @@ impl RemovedStack {
     /// Drops the uses of a deleted volume.
     pub(crate) fn forget(&mut self, id: &VolumeId) {
         self.uses.retain(|former| former.id != *id);
+        self.global_volumes.remove(id);
         if let Some(reports) = &mut self.since_backup {
             reports.settle(|used| used.volume == *id);
         }

@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use mesarch_cluster_view::sees_volumes;
 use mesarch_mesos_api::{secrets::secrets_mut, team};
 use mesarch_proto::{
     mesos::v1::{Secret, TaskInfo, secret},
@@ -270,17 +271,20 @@ impl Translator {
         let Some(definition) = definition else { return Ok(owner) };
 
         let role = requested_role(definition, || Ok(stack.role.clone()))?;
-        let requested = [
-            ("role", role.as_str(), owner.role.as_str()),
-            ("x-mesarch.user", definition.user.as_str(), &*owner.user),
-        ];
-        for (field, new, old) in requested {
-            if !new.is_empty() && new != old {
-                return Err(invalid(format!(
-                    "{field}: cannot change from {old}; remove the stack first, or use another name"
-                ))
-                .into());
-            }
+        if role != owner.role {
+            return Err(invalid(format!(
+                "role: cannot change from {}; use another name, or first remove the stack and its volumes. {}",
+                owner.role,
+                advice_for_volumes(name)
+            ))
+            .into());
+        }
+        if !definition.user.is_empty() && definition.user != *owner.user {
+            return Err(invalid(format!(
+                "x-mesarch.user: cannot change from {}; remove the stack first, or use another name",
+                owner.user
+            ))
+            .into());
         }
         Ok(owner)
     }
@@ -323,8 +327,31 @@ impl Translator {
             .state()
             .orphaned_stack(name)
             .filter(|known| known.spec.roles.contains(&role) && *known.spec.user == *user);
+        // The running instances of an orphan show that the name has this role now.
+        if orphan.is_none() {
+            self.check_name_keeps_role(name, &role)?;
+        }
+
         let new_id = || format!("stack-{}", uuid::Uuid::new_v4().simple()).into();
         Ok(Owner { framework: orphan.map_or_else(new_id, |known| known.id.clone()), role, user: user.into() })
+    }
+
+    /// Checks that a new stack would not start empty, because the volumes of its name belong to another role.
+    fn check_name_keeps_role(&self, name: &str, role: &Role) -> Result<(), ApiError> {
+        let by_role = self.state().volumes_left_by(name);
+        // Version 0.1 has allowed several roles to leave volumes under one name.
+        if by_role.is_empty() || by_role.contains_key(role) {
+            return Ok(());
+        }
+
+        let visible = by_role.into_iter().find(|(owner, _)| sees_volumes(&self.permissions, owner));
+        let Some((owner, volumes)) = visible else { return Err(Forbidden::StackOfOthers.into()) };
+        Err(ApiError::Conflict(format!(
+            "the name {name} belongs to the role {owner} while its volumes exist ({}); deploy with \
+             --team '{owner}' to use them, or choose another --name. {}",
+            first_few(volumes),
+            advice_for_volumes(name)
+        )))
     }
 
     /// After a restore, agents may run a stack that is newer than the backup. Checks that no new instances
@@ -617,6 +644,14 @@ impl Translator {
         }
         Ok(())
     }
+}
+
+/// Says how the data of a stack gets to another role.
+fn advice_for_volumes(stack: &str) -> String {
+    format!(
+        "To move a volume to a team, copy its files to the volume TEAM.NAME on the same machine. Then \
+         delete the old one with `mesarch stack volume rm {stack} NAME`"
+    )
 }
 
 /// Returns the role for which a definition asks. `default` applies if it names none.

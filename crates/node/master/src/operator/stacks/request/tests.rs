@@ -11,8 +11,8 @@ use mesarch_services_core::{Simulation, framework_spec, template_task};
 use mesarch_state::{
     Command, Outcome, Published, State,
     command::{
-        AgentSpec, AttachAgent, BeginTerm, Inventory, InventoryTask, RegisterAgent, SecurityChange, SetQuota,
-        StackChange, TaskSpec,
+        AgentSpec, AttachAgent, BeginTerm, ForgetVolume, Inventory, InventoryTask, RegisterAgent,
+        SecurityChange, SetQuota, StackChange, TaskSpec,
     },
     model::stack::Stack,
 };
@@ -407,6 +407,43 @@ fn a_volume_has_the_prefix_of_its_team_and_belongs_to_it() {
     cluster.expect(&alice, "c", deploy_external("data"), "volumes (data)");
     cluster.expect(&bob, "d", deploy("", with_volume()), "");
     cluster.expect(&bob, "e", deploy_external("shop.data"), "shop.data belongs to a stack of another team");
+}
+
+/// Returns a cluster in which the removed stack `a` of a role has left a volume.
+fn with_left_volume(role: &str, volume: &str) -> Cluster {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let agent = cluster.0.state.agents().next().unwrap().id.to_string();
+    let assign = AssignVolume { volume: volume.into(), agent, accepts_empty: true };
+
+    cluster.expect(&admin, "a", deploy(role, with_volume()), "");
+    cluster.expect(&admin, "a", Change::AssignVolume(assign), "");
+    cluster.expect(&admin, "a", deploy("blog", with_volume()), "remove the stack and its volumes");
+    cluster.expect(&admin, "a", Change::Remove(Remove {}), "");
+    assert!(cluster.0.state.stack("a").is_none());
+    cluster
+}
+
+#[test]
+fn a_name_keeps_its_role_until_its_volumes_are_deleted() {
+    let admin = Permissions::all();
+    let file = |role| deploy(role, with_volume());
+    with_left_volume("*", "data").expect(&admin, "a", file("*"), "");
+
+    let mut cluster = with_left_volume("*", "data");
+    cluster.expect(&admin, "a", file("shop"), "belongs to the role * while its volumes exist (data)");
+    cluster.expect(&admin, "b", file("shop"), "");
+
+    let agent = cluster.0.state.agents().next().unwrap().id.clone();
+    cluster.0.apply(Command::ForgetVolume(ForgetVolume { volume: "data".into(), agent }));
+    cluster.expect(&admin, "a", file("shop"), "");
+}
+
+#[test]
+fn another_team_learns_only_that_the_name_of_a_removed_stack_is_taken() {
+    let mut cluster = with_left_volume("shop", "shop.data");
+    let refusal = cluster.change(&cluster.user(&["blog"], &[]), "a", deploy("", Value::Null));
+    assert!(refusal.contains("another team has this name") && !refusal.contains("shop"), "{refusal}");
 }
 
 #[test]
