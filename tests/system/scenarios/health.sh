@@ -121,4 +121,28 @@ case_a_paused_container_is_unhealthy_until_it_continues() {
   [[ $(field shop web.2 task_id) == "${tasks["web.2"]}" ]]
 }
 
+case_a_migration_that_outlasts_its_check_is_neither_killed_nor_rolled_back() {
+  set_up
+  cat >shop.yml <<'END'
+name: shop
+x-mesarch: { user: root }
+services:
+  db:
+    image: plain:1
+    command: [sh, -c, "echo ${VERSION} >>/data/starts; echo >/data/format-1; exec sleep 600"]
+    healthcheck: { test: [CMD, sh, -c, "test -e /data/format-${VERSION}"], interval: 200ms, retries: 5 }
+    volumes: ["data:/data"]
+    stop_grace_period: 0s
+    deploy: { update_config: { monitor: 0s } }
+volumes: { data: {} }
+END
+  VERSION=1 mesarch stack deploy shop.yml --yes --timeout=2m
+  VERSION=2 fails_with 'is paused.*mesarch stack resume shop.*mesarch stack rollback shop' mesarch stack deploy shop.yml --yes --timeout=2m
+
+  : The migration ends, and the rollout completes by itself.
+  mesarch exec --no-stdin shop_db.1 sh -c 'echo >/data/format-2'
+  eventually prints '^shop .* running ' mesarch stack list
+  [[ $(mesarch exec --no-stdin shop_db.1 busybox cat /data/starts | xargs) == '1 2' ]]
+}
+
 run_case "$@"

@@ -142,6 +142,7 @@ cases! {
     health:
     an_instance_that_hangs_loses_its_traffic_and_is_replaced_later,
     a_paused_container_is_unhealthy_until_it_continues,
+    a_migration_that_outlasts_its_check_is_neither_killed_nor_rolled_back,
 }
 
 cases! {

@@ -261,7 +261,7 @@ impl<'a> ServiceView<'a> {
         let slot = service.slots.get(&id)?;
 
         let of_run = service.active_runs().find(|run| run.number == id.run).map(|run| run.revision);
-        let after_failure = if service.rollout.phase == Phase::Failed { service.completed } else { None };
+        let after_failure = if service.rollout.phase == Phase::Failed { service.fallback() } else { None };
         let own = if slot.is_updating { None } else { slot.revision };
         let revision = of_run.or(own).or(after_failure).or(service.revision)?;
         Some(Target { id, slot, revision, spec: self.spec_in(revision) })

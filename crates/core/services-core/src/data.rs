@@ -349,7 +349,7 @@ fn has_writer(stack: &Stack, name: &str, source: &str) -> bool {
 /// Returns true if a service may launch a writer in this very step.
 fn may_start_writer(stack: &Stack, name: &str, source: &str) -> bool {
     let Some((service, spec)) = stack.services.get(name).zip(stack.current_spec(name)) else { return false };
-    let has_fallen_back = service.rollout.phase == Phase::Failed && service.completed.is_some();
+    let has_fallen_back = service.rollout.phase == Phase::Failed && service.fallback().is_some();
     !service.slots.is_empty() && !has_fallen_back && spec.template.writes(source)
 }
 

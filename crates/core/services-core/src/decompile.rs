@@ -213,7 +213,15 @@ fn constraints_of(constraints: &[Constraint]) -> Vec<AttributeConstraint> {
 }
 
 fn update_of(update: &UpdatePolicy, defaults: &UpdatePolicy) -> pb::Update {
-    let UpdatePolicy { parallelism, delay, monitor, stop_first, pause_on_failure, deadline } = *update;
+    let UpdatePolicy {
+        parallelism,
+        delay,
+        monitor,
+        stop_first,
+        pause_on_failure,
+        deadline,
+        roll_back_on_failure,
+    } = *update;
     pb::Update {
         parallelism: non_default(parallelism, defaults.parallelism)
             .map(|slots| if slots == REPLICAS_MAX { 0 } else { slots }),
@@ -221,6 +229,7 @@ fn update_of(update: &UpdatePolicy, defaults: &UpdatePolicy) -> pb::Update {
         monitor_ms: monitor.map(|time| time.0),
         stop_first: non_default(stop_first, defaults.stop_first),
         pause_on_failure,
+        roll_back_on_failure,
         deadline_ms: non_default(deadline.0, defaults.deadline.0),
     }
 }

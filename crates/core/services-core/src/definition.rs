@@ -543,6 +543,7 @@ impl Compiler<'_> {
             monitor: if update.monitor_ms.is_some() { Some(monitor) } else { None },
             stop_first: update.stop_first.unwrap_or(stops_first_by_default),
             pause_on_failure: update.pause_on_failure,
+            roll_back_on_failure: update.roll_back_on_failure && !update.pause_on_failure,
             deadline,
         }
     }

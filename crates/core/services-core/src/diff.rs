@@ -90,7 +90,14 @@ impl Fields {
         fields.show("parallelism", update.parallelism);
         fields.show("monitor", update.monitor.map_or("default".to_owned(), duration));
         fields.show("order", if update.stop_first { "stop-first" } else { "start-first" });
-        fields.show("failure_action", if update.pause_on_failure { "pause" } else { "rollback" });
+        let failure_action = if update.pause_on_failure {
+            "pause"
+        } else if update.roll_back_on_failure {
+            "rollback"
+        } else {
+            "default"
+        };
+        fields.show("failure_action", failure_action);
         fields.show("restart", if restart.only_on_failure { "on-failure" } else { "any" });
         if let Some(time) = restart.replace_after {
             fields.show("replace_after", duration_or_never(time));

@@ -32,6 +32,9 @@ use crate::{
     unknown,
 };
 
+const UNHEALTHY_MIGRATION: &str =
+    "a new instance is unhealthy, and keeps running; a slow start needs a longer `healthcheck.start_period`";
+
 /// The state of a dependency.
 enum Dependency {
     Satisfied,
@@ -195,7 +198,7 @@ fn is_update(view: &ServiceView<'_>) -> bool {
 }
 
 /// Returns true if an instance tries a new release in an unfinished update, and has never been ready.
-pub(crate) fn is_trial(view: &ServiceView<'_>, instance: &Instance) -> bool {
+fn is_trial(view: &ServiceView<'_>, instance: &Instance) -> bool {
     let service = view.service;
     let Some(slot) = service.slots.get(&instance.slot) else { return false };
     let Some((revision, completed)) = service.revision.zip(service.completed) else { return false };
@@ -209,10 +212,35 @@ pub(crate) fn is_trial(view: &ServiceView<'_>, instance: &Instance) -> bool {
     is_new_release && !is_repair && view.is_current(instance) && !instance.has_been_ready
 }
 
+/// Returns true if a [trial](is_trial) is unhealthy, and the definition lets a check end instances.
+pub(crate) fn is_failed_trial(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    view.spec.restart.replace_unhealthy_after != Millis::FOREVER
+        && instance.unhealthy_since.is_some()
+        && is_trial(view, instance)
+}
+
+/// Returns true if a kill of the instance may interrupt a migration of its data.
+pub(crate) fn may_migrate(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    view.context.state.may_migrate(view.context.stack, view.name, instance)
+}
+
+/// Returns true if a trial has failed that must keep running. One that was unhealthy before the last
+/// progress does not count, so that `stack resume` waits for its migration.
+fn has_unhealthy_migration(view: &ServiceView<'_>) -> bool {
+    let progress_at = view.service.rollout.progress_at;
+    view.in_service().any(|Member { instance, .. }| {
+        let is_recent = instance.unhealthy_since.is_some_and(|since| since >= progress_at);
+        is_recent && is_failed_trial(view, instance) && may_migrate(view, instance)
+    })
+}
+
 /// Returns the reason why the active rollout has failed.
 fn failure(view: &ServiceView<'_>) -> Option<String> {
     if let Some(failure) = pull::failure(view) {
         return Some(failure);
+    }
+    if has_unhealthy_migration(view) {
+        return Some(UNHEALTHY_MIGRATION.to_owned());
     }
 
     let rollout = &view.service.rollout;

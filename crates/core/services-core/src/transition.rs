@@ -278,15 +278,11 @@ fn is_next_in_drain(view: &ServiceView<'_>, instance: &Instance) -> bool {
     })
 }
 
-/// Retires the [trials](rollout::is_trial) of an update as soon as they are unhealthy, because the service
-/// may be down until the rollback. All other instances get time: they may be databases that recover.
+/// Retires the [failed trials](rollout::is_failed_trial) of an update at once, because the service may be
+/// down until the rollback. All other instances get time: they may be databases that recover or migrate.
 fn retire_failed_trials(view: &ServiceView<'_>) -> Vec<ServiceAction> {
-    if view.spec.restart.replace_unhealthy_after == Millis::FOREVER {
-        return Vec::new();
-    }
-
     retire_where(view, |Member { instance, .. }| {
-        let has_failed = instance.unhealthy_since.is_some() && rollout::is_trial(view, instance);
+        let has_failed = rollout::is_failed_trial(view, instance) && !rollout::may_migrate(view, instance);
         if has_failed { Some(StopReason::Unhealthy) } else { None }
     })
 }

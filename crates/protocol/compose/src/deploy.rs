@@ -114,6 +114,7 @@ fn failure_action(field: &Field, draft: &mut Draft) {
     }
     let pauses = field.choice(&[("rollback", false), ("pause", true), ("continue", true)]);
     draft.update().pause_on_failure = pauses == Some(true);
+    draft.update().roll_back_on_failure = pauses == Some(false);
 }
 
 /// Makes a job of a service that the file declares or awaits as one. Nothing else does, because a job loses

@@ -138,6 +138,8 @@ impl World {
         let content = file_system.entry(volume.clone()).or_default();
         let found = content.clone();
         content.insert(task.clone());
+
+        self.watch.note(self.watch.migrations.started(task, &found));
         (found, writers)
     }
 

@@ -16,7 +16,7 @@ use prost::Message;
 use crate::{cluster::*, surveys::fail_start};
 
 fn db(program: &str) -> [pb::Service; 1] {
-    [with_volume(service("db", program, 1))]
+    [rolling_back(with_volume(service("db", program, 1)))]
 }
 
 /// A cluster in which the new instance of an update has run for some seconds, and is not ready yet.

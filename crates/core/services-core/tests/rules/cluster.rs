@@ -72,6 +72,12 @@ pub(crate) fn global(service: pb::Service) -> pb::Service {
     pb::Service { is_global: true, replicas: None, ..service }
 }
 
+/// Adds `failure_action: rollback`.
+pub(crate) fn rolling_back(mut service: pb::Service) -> pb::Service {
+    service.update.get_or_insert_default().roll_back_on_failure = true;
+    service
+}
+
 pub(crate) fn in_docker(mut service: pb::Service, volumes: Value) -> pb::Service {
     let container =
         json!({"type": "DOCKER", "docker": {"image": "app:1", "network": "BRIDGE"}, "volumes": volumes});

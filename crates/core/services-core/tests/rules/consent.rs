@@ -97,7 +97,7 @@ fn a_week_of_normal_work_needs_no_consent() {
         (&file("app:1", "v1", 2)[..2], Phase::Done),
         (&file("app:2", "v1", 2)[..], Phase::Done),
         (&file("app:2", "v2", 3)[..], Phase::Done),
-        (&file("app:3", "crash", 3)[..], Phase::RolledBack),
+        (&file("app:3", "crash", 3)[..], Phase::Failed),
         (&file("app:2", "v2", 3)[..2], Phase::Done),
     ] {
         assert_eq!(cluster.deploy_needs(services), NOTHING);
@@ -333,10 +333,10 @@ fn the_removal_of_a_stack_gives_no_consent_for_its_next_deploy() {
 #[test]
 fn an_automatic_rollback_drops_a_new_mount_but_does_not_switch_to_other_data() {
     let mut cluster = Cluster::with(&[database("a:/a")]);
-    cluster.deploy(&[mounting("a:/a b:/b", db("sick"))]).run(700);
+    cluster.deploy(&[rolling_back(mounting("a:/a b:/b", db("sick")))]).run(700);
     assert_eq!(cluster.phase("db"), Phase::RolledBack);
 
-    let log = cluster.deploy(&[mounting("c:/a", db("sick"))]).run(700);
+    let log = cluster.deploy(&[rolling_back(mounting("c:/a", db("sick")))]).run(700);
     assert_eq!(cluster.phase("db"), Phase::Failed);
     assert!(!log.iter().any(|line| line.ends_with("+db.1 v1")), "{log:?}");
     assert_eq!(cluster.needs(StackChange::Resume), NOTHING);
@@ -350,7 +350,7 @@ fn a_failed_rollout_does_not_switch_to_the_data_of_an_unfinished_one() {
     let mut cluster = Cluster::new(1);
     cluster.deploy(&[mounting("a:/a", pair)]).run(60);
 
-    let log = cluster.deploy(&[mounting("b:/a", db("crash"))]).run(1500);
+    let log = cluster.deploy(&[rolling_back(mounting("b:/a", db("crash")))]).run(1500);
     assert_eq!(cluster.phase("db"), Phase::Failed);
     assert!(log.iter().any(|line| line.ends_with("+db.1 crash")), "{log:?}");
     assert!(!log.iter().any(|line| line.ends_with("+db.1 v1")), "{log:?}");
@@ -395,7 +395,7 @@ fn two_readers_do_not_wait_for_the_end_of_each_other() {
 #[test]
 fn an_automatic_rollback_does_not_bring_back_a_second_writer() {
     let mut cluster = Cluster::with(&[mounting("a:/a", service("db", "v1", 2))]);
-    cluster.deploy(&[mounting("a:/a", db("crash"))]).run(300);
+    cluster.deploy(&[rolling_back(mounting("a:/a", db("crash")))]).run(300);
     assert_eq!(cluster.programs("db"), ["v1"]);
 }
 

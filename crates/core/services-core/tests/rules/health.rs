@@ -62,9 +62,10 @@ fn with_data(program: &str) -> [pb::Service; 1] {
 }
 
 #[test]
-fn rule_10_a_release_that_never_passes_its_check_gets_no_delay() {
-    let log = Cluster::with(&with_data("v1")).deploy(&with_data("sick")).run(600);
-    assert_eq!(log.last().unwrap(), "3 +web.1 v1", "{log:?}");
+fn rule_10_a_release_without_data_that_never_passes_its_check_gets_no_delay() {
+    let file = |program| [pb::Service { replace_unhealthy_after_ms: None, ..service("web", program, 1) }];
+    let log = Cluster::with(&file("v1")).deploy(&file("sick")).run(600);
+    assert_eq!(log.last().unwrap(), "3 -web.1 sick", "{log:?}");
 }
 
 #[test]
@@ -73,7 +74,7 @@ fn only_a_check_that_has_never_passed_names_the_start_period() {
     set_health(&mut cluster, false).run(600);
     assert!(!cluster.stack().events.iter().any(|event| event.message.contains("start_period")));
 
-    cluster.deploy(&with_data("sick")).run(600);
+    cluster.deploy(&with_data("sick").map(rolling_back)).run(600);
     let (_, reason) = cluster.stack().services["web"].rollout.failure.as_ref().unwrap();
     assert!(reason.contains("start_period"), "{reason}");
 }

@@ -16,6 +16,7 @@ mod gangs;
 mod health;
 mod images;
 mod jobs;
+mod migrations;
 mod network;
 mod pace;
 mod places;

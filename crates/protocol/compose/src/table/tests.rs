@@ -91,6 +91,7 @@ const CASES: &str = "
     deploy.restart_policy.max_attempts: 7 in deploy: { mode: global-job, restart_policy: { @ } } => max_attempts: 7
     deploy.update_config.delay: 7s => delay_ms: 7000
     deploy.update_config.failure_action: pause => pause_on_failure: true
+    deploy.update_config.failure_action: rollback => roll_back_on_failure: true
     deploy.update_config.monitor: 7s => monitor_ms: 7000
     deploy.update_config.order: stop-first => stop_first: true
     deploy.update_config.order: start-first => stop_first: false

@@ -80,13 +80,21 @@ impl Draft<'_> {
     }
 
     fn update(&mut self, update: Update) {
-        let Update { parallelism, delay_ms, monitor_ms, stop_first, pause_on_failure, deadline_ms } = update;
+        let Update {
+            parallelism,
+            delay_ms,
+            monitor_ms,
+            stop_first,
+            pause_on_failure,
+            deadline_ms,
+            roll_back_on_failure,
+        } = update;
         let config = json!({
             "parallelism": parallelism,
             "delay": (delay_ms > 0).then(|| duration(delay_ms)),
             "monitor": monitor_ms.map(duration),
             "order": stop_first.map(|stop_first| if stop_first { "stop-first" } else { "start-first" }),
-            "failure_action": pause_on_failure.then_some("pause"),
+            "failure_action": if pause_on_failure { Some("pause") } else { roll_back_on_failure.then_some("rollback") },
         });
         self.set("deploy.update_config", config);
         self.set("x-mesarch.deadline", deadline_ms.map(duration));

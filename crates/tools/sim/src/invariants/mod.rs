@@ -9,6 +9,7 @@ mod ends_once;
 mod executors_charged;
 mod gangs_whole;
 mod liveness;
+mod migrations_kept;
 mod places_kept;
 mod preemptions_needed;
 mod replicas_agree;
@@ -78,6 +79,7 @@ pub(crate) struct Watch {
     pub(crate) stacks: stack_rules::StackRules,
     pub(crate) runs_of_job: runs_of_job::Runs,
     pub(crate) image_data: data_kept::ImageData,
+    pub(crate) migrations: migrations_kept::Migrations,
     /// The history of each stack of services, by its name.
     pub(crate) consents: BTreeMap<String, Consents>,
     pub(crate) preemptions: preemptions_needed::Preemptions,
@@ -117,6 +119,7 @@ impl Watch {
         }
         self.stacks.restored(index);
         self.runs_of_job.restored();
+        self.migrations = migrations_kept::Migrations::default();
         self.places = places_kept::Places::default();
 
         // The guarantees for the tasks of frameworks do not hold across a restore.
@@ -166,6 +169,7 @@ impl Watch {
             consents.applied(state, hosts, command, outcome);
         }
         self.image_data.applied(state, command, outcome);
+        self.migrations.applied(state, command, outcome);
     }
 
     pub(crate) fn check_state(&mut self, state: &State, command: &Command) {

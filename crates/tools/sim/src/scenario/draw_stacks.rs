@@ -126,6 +126,7 @@ impl User {
             if service.is_broken || rng.chance(60) {
                 service.version += 1;
                 service.is_broken = rng.chance(15);
+                service.rolls_back = service.version.is_multiple_of(2);
             }
             // Places must grow and shrink.
             if !service.is_global && !self.is_careless && rng.chance(15) {

@@ -58,6 +58,9 @@ pub struct Service {
     /// True if an instance stops before its successor starts.
     #[serde(skip_serializing_if = "is_default")]
     pub stops_first: bool,
+    /// True for `failure_action: rollback`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rolls_back: bool,
     /// Number of slots that are updated together.
     #[serde(skip_serializing_if = "is_default")]
     pub parallelism: Option<u32>,
@@ -139,6 +142,7 @@ impl Service {
             // With a check and the default, instances of a proven revision take over early.
             monitor_ms: if self.has_check && self.replicas > 1 { None } else { Some(MONITOR.0) },
             stop_first: Some(self.stops_first),
+            roll_back_on_failure: self.rolls_back,
             deadline_ms: self.deadline_seconds.map(|seconds| seconds * 1000),
             ..Default::default()
         };

@@ -135,13 +135,14 @@ fn simpler_work(work: Work) -> Vec<Work> {
 }
 
 fn simpler_files(services: &[Service]) -> Vec<Vec<Service>> {
-    let changes: [fn(&mut Service); 15] = [
+    let changes: [fn(&mut Service); 16] = [
         |service| service.replicas = service.replicas.saturating_sub(1).max(1),
         |service| service.mem = 0,
         |service| service.gpus = 0,
         |service| service.port = None,
         |service| service.version = 0,
         |service| service.is_broken = false,
+        |service| service.rolls_back = false,
         |service| service.has_check = false,
         |service| service.stops_first = false,
         |service| service.parallelism = None,

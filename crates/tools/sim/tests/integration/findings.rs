@@ -42,6 +42,7 @@ findings! {
     restore_keeps_quota_of_drain,
     return_of_agent_hides_outage,
     returned_place_exceeds_limit,
+    rollback_undoes_migration,
     service_waits_behind_hold_of_job,
     service_waits_for_its_own_quota,
     stall_hides_other_service,

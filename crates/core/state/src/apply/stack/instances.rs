@@ -215,6 +215,7 @@ impl ApplyContext<'_> {
     /// Records the end of a task if it is an instance.
     pub(crate) fn end_instance(&mut self, task: &Task) {
         let Some(stack) = self.state.stack_of(&task.framework).cloned() else { return };
+        let mut migration = None;
         if let Some((service, instance)) = stack.instance(&task.spec.id) {
             // After other ends, the program may have run without a report.
             if is_failed_start(instance, task) || matches!(task.state, TaskState::Dropped | TaskState::Error)
@@ -222,10 +223,19 @@ impl ApplyContext<'_> {
                 self.unplan_volumes(&stack, service, instance);
             } else {
                 self.confirm_volumes(&stack, service, instance);
+                if self.state.may_migrate(&stack, service, instance) {
+                    migration = Some((service, instance.clone()));
+                }
             }
         }
         let name = stack.name.clone();
         drop(stack);
+
+        if let Some((service, instance)) = migration
+            && let Some(stack) = self.stack_mut_of(&task.framework)
+        {
+            stack.record_migration(service, &instance);
+        }
 
         let at = self.at;
         let host = self.state.host_of(&task.agent).to_owned();

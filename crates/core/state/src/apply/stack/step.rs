@@ -42,6 +42,14 @@ fn require(holds: bool, otherwise: &'static str) -> Result<(), CommandRejection>
     if holds { Ok(()) } else { Err(CommandRejection::StaleStep(otherwise)) }
 }
 
+fn advice_after_migration(stack: &str) -> String {
+    format!(
+        "the rollout is paused, because the new revision may have migrated its data; go on with `mesarch \
+         stack resume {stack}` or a corrected file, or start the old revision on that data with `mesarch \
+         stack rollback {stack}`"
+    )
+}
+
 impl ApplyContext<'_> {
     pub(crate) fn step_stack(&mut self, c: StepStack) -> Result<Outcome, CommandRejection> {
         self.atomically(|context| context.try_step_stack(c))?;
@@ -200,8 +208,16 @@ impl ApplyContext<'_> {
         reason: String,
         rolls_back: bool,
     ) -> Option<()> {
+        // An instance without a report may have started too.
+        for instance in stack.services.get(name)?.instances.clone().values() {
+            if self.state.may_migrate(stack, name, instance) {
+                stack.record_migration(name, instance);
+            }
+        }
+
         let service = stack.services.get(name)?;
-        let mut fallbacks = BTreeSet::from_iter(service.completed);
+        let rolls_back = rolls_back && !service.may_have_migrated;
+        let mut fallbacks = BTreeSet::from_iter(service.fallback());
         if !rolls_back {
             // These slots return to their own revisions, whose rollouts may never have completed.
             let updating = service.slots.values().filter(|slot| slot.is_updating);
@@ -212,6 +228,9 @@ impl ApplyContext<'_> {
         let Some(risk) = risk else {
             return if rolls_back {
                 stack.roll_back(self.at, name, reason)
+            } else if service.may_have_migrated {
+                let reason = format!("{reason}; {}", advice_after_migration(&stack.name));
+                stack.fail_rollout(self.at, name, reason)
             } else {
                 stack.fail_rollout(self.at, name, reason)
             };
@@ -583,6 +602,7 @@ impl Stack {
 
         service.enter(at, phase, failure);
         service.completed = Some(revision);
+        service.may_have_migrated = false;
         if service.next.is_none() {
             service.earlier_replicas = None;
         }

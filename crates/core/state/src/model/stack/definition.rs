@@ -437,6 +437,9 @@ pub struct UpdatePolicy {
     /// Time without progress after which a rollout or a run fails.
     #[n(5)]
     pub deadline: Millis,
+    /// True if a failed update rolls back even after a start with writable data.
+    #[cbor(n(6), default, skip_if = "cbor::is_default")]
+    pub roll_back_on_failure: bool,
 }
 
 impl UpdatePolicy {

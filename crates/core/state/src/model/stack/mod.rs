@@ -9,6 +9,7 @@
 mod consent;
 mod definition;
 mod history;
+mod migration;
 mod removed;
 mod run_request;
 mod run_tasks;

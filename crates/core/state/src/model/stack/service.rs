@@ -70,6 +70,9 @@ pub struct Service {
     /// Cluster time since which a service that should run, and has been ready, has had no ready instance.
     #[n(18)]
     pub outage_since: Option<Millis>,
+    /// True if a later revision than `completed` may have started with writable data.
+    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    pub may_have_migrated: bool,
 }
 
 /// An image that a job can run while its registry is down.
@@ -163,7 +166,8 @@ pub struct Slot {
     /// The agent of a global service's slot.
     #[n(0)]
     pub agent: Option<AgentId>,
-    /// The last revision that was stable here. Repairs use it until a rollout reaches the slot.
+    /// The last revision that was stable here. Repairs use it until a rollout reaches the slot. `None` if a
+    /// return to it would put data at risk.
     #[n(1)]
     pub revision: Option<u32>,
     /// True if the rollout has reached the slot, and has not completed it.

@@ -1,6 +1,7 @@
 //! Changes stacks, and predicts the effect of a change.
 
 mod inputs;
+mod level_1;
 mod network_plan;
 mod request;
 mod run;

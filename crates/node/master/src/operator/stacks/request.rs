@@ -31,7 +31,7 @@ use mesarch_types::{
     valid_text_id,
 };
 
-use super::{inputs, run::run_request, tags::ResolvedTags};
+use super::{inputs, level_1, run::run_request, tags::ResolvedTags};
 use crate::{
     leader::volume_requests::VOLUME_ID_BYTES_MAX,
     operator::{ApiError, validation::invalid},
@@ -502,6 +502,7 @@ impl Translator {
         // Also if an administrator deploys: the template must not depend on the caller.
         let team = self.state().security().teams.get(owner.role.top_level());
         let mut requested = definition.services.clone();
+        level_1::drop_newer_fields(self.state(), &mut requested);
         for service in &mut requested {
             if let Some((team, task)) = team.zip(service.task.as_mut()) {
                 team::prefix_volumes(task, &team.name, &service.external_volumes);

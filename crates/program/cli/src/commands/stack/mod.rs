@@ -69,8 +69,8 @@ A first file, which needs no Docker:
       ports: [8000]
       deploy: { replicas: 2 }
 
-An equal file changes nothing, and a failed update rolls back by itself. The exit status is 0 if everything is ready, 2 if
-the file is invalid or needs --allow, and else 1. Ctrl-C ends only the waiting.";
+An equal file changes nothing. A failed update rolls back by itself, or pauses if it has started with writable data. The
+exit status is 0 if everything is ready, 2 if the file is invalid or needs --allow, and else 1. Ctrl-C ends only the waiting.";
 
 /// Deploys Compose files, and keeps their services running
 #[derive(clap::Args)]

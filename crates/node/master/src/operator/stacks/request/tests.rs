@@ -9,10 +9,10 @@ use mesarch_proto::stack::{
 use mesarch_proto::{cluster::volume_copy::State as CopyState, link::VolumeInfo};
 use mesarch_services_core::{Simulation, framework_spec, template_task};
 use mesarch_state::{
-    Command, Outcome, Published, State,
+    Command, LEVEL_2, Outcome, Published, State,
     command::{
         AgentSpec, AttachAgent, BeginTerm, ForgetVolume, Inventory, InventoryTask, RegisterAgent,
-        SecurityChange, SetQuota, StackChange, TaskSpec,
+        SecurityChange, SetLevel, SetQuota, StackChange, TaskSpec,
     },
     model::stack::Stack,
 };
@@ -470,6 +470,20 @@ fn a_rollback_cannot_switch_the_user_namespace_of_a_volume() {
     cluster.add_team("late");
     cluster.expect(&admin, "a", deploy_external("late.data"), "");
     cluster.expect(&admin, "a", Change::Rollback(1), "cannot write late.data");
+}
+
+#[test]
+fn an_explicit_rollback_is_stored_only_from_feature_level_2() {
+    let mut cluster = Cluster::new();
+    let mut file = definition("shop", Value::Null);
+    file.services[0].update.get_or_insert_default().roll_back_on_failure = true;
+
+    for is_stored in [false, true] {
+        cluster.expect(&Permissions::all(), "a", Change::Deploy(file.clone()), "");
+        let spec = cluster.0.state.stack("a").unwrap().target_spec("web").unwrap();
+        assert_eq!(spec.update.roll_back_on_failure, is_stored);
+        cluster.0.apply(Command::SetLevel(SetLevel { level: LEVEL_2 }));
+    }
 }
 
 #[test]
