@@ -127,7 +127,8 @@ async fn a_deploy_does_not_succeed_while_a_service_is_down() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn each_command_warns_once_of_replicas_that_write_one_volume() -> Result<()> {
+async fn replicas_that_write_one_volume_need_a_line_in_their_file() -> Result<()> {
+    const LINE: &str = "x-mesarch: { replicas_share_data: true }";
     const UNPLACEABLE: &str = r#"
 name: shop
 services:
@@ -141,15 +142,15 @@ volumes: { data: {} }
     let path = cluster.dir().join("shop.yml");
     std::fs::write(&path, UNPLACEABLE)?;
 
-    for (line, expected) in [
-        (format!("stack plan {}", path.display()), 1),
-        (format!("stack deploy {} --detach", path.display()), 1),
-        ("service scale shop/db 1 --detach".to_owned(), 0),
-        ("service scale shop/db 2 --detach".to_owned(), 1),
-    ] {
-        let ended = shell.exits(0, &line, "").await?;
-        let output = format!("{}{}", ended.out, ended.err);
-        ensure!(output.matches("write the same files").count() == expected, "{line}: {output}");
+    let deploy = format!("stack deploy {} --detach", path.display());
+    for line in [&format!("stack plan {}", path.display()), &deploy] {
+        let refusal = shell.exits(1, line, "").await?.err;
+        ensure!(refusal.contains(LINE), "{line}: {refusal}");
+    }
+
+    std::fs::write(&path, UNPLACEABLE.replace("image: db", &format!("image: db\n    {LINE}")))?;
+    for line in [&deploy, "service scale shop/db 0 --detach", "service scale shop/db 3 --detach"] {
+        shell.exits(0, line, "").await?;
     }
     Ok(())
 }

@@ -384,7 +384,7 @@ fn valid_request(method: &str) -> Vec<u8> {
         }
         // The first field of these requests is a name.
         "SetPolicy" | "AddUser" | "ResetUser" | "RemoveUser" | "SetSecret" | "RemoveSecret"
-        | "AddUserToken" | "RemoveUserToken" | "RemoveTeam" | "DrainAgent" => {
+        | "AddUserToken" | "RemoveUserToken" | "RemoveTeam" | "DrainAgent" | "MarkAgentGone" => {
             security::Name { name: "drf".to_owned() }.encode_to_vec()
         }
         _ => Vec::new(),

@@ -195,8 +195,7 @@ case_a_change_that_puts_rows_at_risk_needs_consent() {
   create_databases db
   mesarch snapshot save backup
 
-  : A second server, a forgotten mount and a renamed volume are refused.
-  fails_with 'add --allow data:shop_db_data' mesarch service scale shop/db 2 --yes
+  : A forgotten mount and a renamed volume are refused.
   write_stack <<<'services: { db: { <<: *database } }'
   fails_with 'add --allow data:shop_db_data' deploy 1
   write_stack_with_volume db-data
@@ -361,6 +360,71 @@ END
 
   check_deletion shop_docker-data
   check_read_only_path
+}
+
+# Starts an engine and an agent for which /srv is a shared file system.
+start_sharing_worker() {
+  start_engine "$1"
+  await_engine "$1"
+  postgres_archive | import_image "$1" postgres:17 'VOLUME /var/lib/postgresql/data' 'CMD ["as-postgres"]'
+  with_join_token start_agent "$1" --no-limits --shared-path=/srv
+}
+
+server_count() { engine "$1" ps --quiet --filter=label=com.docker.compose.service=db | wc --lines; }
+
+case_a_database_on_shared_data_never_gets_a_second_server() {
+  add_lan 1 3
+  bootstrap start_master
+  mkdir -p nfs/db
+  mount --bind nfs /srv
+  start_sharing_worker 1
+  await_agents 1
+  write_stack <<'END'
+services:
+  db: { <<: *database, volumes: ["/srv/db:/var/lib/postgresql/data"] }
+  backup:
+    image: postgres:17
+    command: [sleep, "1000"]
+    restart: always
+    stop_grace_period: 1s
+    volumes: ["/srv/db:/source"]
+    deploy: { update_config: { monitor: 0s } }
+    x-mesarch: { ephemeral: true }
+END
+  deploy 1
+  sql db "CREATE TABLE steps (id serial, name text); INSERT INTO steps (name) VALUES ('deploy')"
+
+  : Neither another writer nor a flag allows a second replica.
+  fails_with 'replicas_share_data: true' mesarch service scale shop/db 2 --allow data:shop:/srv/db --yes
+
+  : A planned removal needs nobody.
+  start_sharing_worker 2
+  await_agents 2
+  kill -USR1 "${pids[a1]}"
+  wait "${pids[a1]}"
+  eventually prints 'db ready node2' slots
+  start_agent 1 --no-limits --shared-path=/srv
+  await_agents 1
+  prints 'node2.* is gone, but' mesarch gone node2 --yes
+  eventually prints 'db ready node1' slots
+  [[ $(server_count 2) == 0 ]]
+  sql db "INSERT INTO steps (name) VALUES ('gone')"
+
+  : The server of a dead agent keeps its data, also beyond the removal of its stack.
+  start_sharing_worker 3
+  await_agents 3
+  kill_server a1
+  prints 'mesarch stack resume shop --allow data:shop:/srv/db' mesarch gone node1 --yes
+  mesarch stack rm shop --yes
+  VERSION=1 mesarch stack deploy shop.yml --yes --detach
+  eventually prints 'agent on node1 is gone.*--allow data:shop:/srv/db' mesarch status
+  server=$(engine 1 ps --quiet --filter=label=com.docker.compose.service=db)
+  engine 1 exec "$server" psql --username=postgres --command="INSERT INTO steps (name) VALUES ('abandoned')"
+  [[ $(server_count 3) == 0 ]]
+
+  engine 1 stop "$server"
+  mesarch stack resume shop --allow data:shop:/srv/db --yes --timeout=2m
+  eventually prints '^deploy,gone,abandoned$' sql db "SELECT string_agg(name, ',' ORDER BY id) FROM steps"
 }
 
 run_case "$@"

@@ -121,6 +121,7 @@ cases! {
     a_database_in_a_host_path_keeps_its_rows,
     a_database_without_its_volume_waits_for_the_operator,
     a_change_that_puts_rows_at_risk_needs_consent,
+    a_database_on_shared_data_never_gets_a_second_server,
 }
 
 cases! {

@@ -56,6 +56,10 @@ pub enum Fault {
     IgnoreVolumeLocation,
     /// An instance with data starts beside its predecessor, or beside an unreachable writer of shared data.
     IgnorePredecessor,
+    /// The removal of an agent counts as the end of its writers of data.
+    ForgetWriter,
+    /// A replica that may not share data starts beside the first one.
+    IgnoreSingleWriter,
     /// The resources of a slot are free while it has no instance.
     ReleaseVacantPlace,
     /// A run of a job starts while the instances of the previous run are still stopping.
@@ -90,7 +94,7 @@ pub enum Fault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 34] = [
+    pub const ALL: [Self; 36] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
@@ -110,6 +114,8 @@ impl Fault {
         Self::RefusalTrusted,
         Self::IgnoreVolumeLocation,
         Self::IgnorePredecessor,
+        Self::ForgetWriter,
+        Self::IgnoreSingleWriter,
         Self::ReleaseVacantPlace,
         Self::OverlapRuns,
         Self::IgnoreConsent,
@@ -149,6 +155,8 @@ impl Fault {
             Self::RefusalTrusted => "refusal-trusted",
             Self::IgnoreVolumeLocation => "ignore-volume-location",
             Self::IgnorePredecessor => "ignore-predecessor",
+            Self::ForgetWriter => "forget-writer",
+            Self::IgnoreSingleWriter => "ignore-single-writer",
             Self::ReleaseVacantPlace => "release-vacant-place",
             Self::OverlapRuns => "overlap-runs",
             Self::IgnoreConsent => "ignore-consent",

@@ -78,6 +78,7 @@ fn waits_for_agent(view: &ServiceView<'_>, id: SlotId) -> bool {
     let Some((reason, _)) = target.slot.wait else { return waits_for_engine(view, id) };
     match reason {
         WaitReason::Unreachable
+        | WaitReason::AbandonedWriter
         | WaitReason::DrainOrder
         | WaitReason::Survey
         | WaitReason::Full

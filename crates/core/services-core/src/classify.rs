@@ -12,9 +12,10 @@ use mesarch_types::{Millis, TaskId};
 use crate::{
     agents::filter,
     context::{Member, ServiceView, Target},
-    data,
+    data, level_1,
     orders::Retirement,
-    replacement::{is_in_restart_delay, is_in_stall_delay, may_write_until, must_return, stops_first},
+    replacement::{blocked_until, is_in_restart_delay, is_in_stall_delay, must_return, stops_first},
+    rollout,
     spread::Spread,
     unknown,
 };
@@ -90,6 +91,9 @@ fn diagnose<'a>(view: &ServiceView<'a>, target: Target<'a>, preferred: &BTreeSet
     if unknown::conflict(view, target).is_some() {
         return Diagnosis { target, surplus: Vec::new(), need: Need::Wait(WaitReason::VolumeCopies) };
     }
+    if data::is_surplus_writer(view, target) {
+        return Diagnosis { target, surplus: Vec::new(), need: Need::Wait(WaitReason::SingleWriter) };
+    }
 
     let reachable = view.members(target.id).filter(|member| member.instance.is_reachable);
     let in_service = reachable.filter(|member| member.instance.retirement.is_none());
@@ -158,7 +162,7 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
     let instance = old.member.instance;
     // Without room elsewhere, the successor of an instance that leaves because of a drawback would start on
     // the same machine.
-    let is_useless = !instance.is_ready() && !old.reason.is_drawback();
+    let is_useless = !instance.is_ready() && !old.reason.is_drawback() && !may_be_migrating(view, old);
     if is_useless || must_leave(view, target.slot, instance) {
         Need::Stop(old)
     } else if is_in_stall_delay(view, target) {
@@ -173,6 +177,13 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
     } else {
         start(view, target, Some(old.reason))
     }
+}
+
+/// Returns true if an outdated instance may be converting its data. It must not end for a successor whose
+/// image cannot even be pulled.
+fn may_be_migrating(view: &ServiceView<'_>, old: Retirement<'_>) -> bool {
+    let instance = old.member.instance;
+    old.reason == StopReason::Outdated && instance.has_run && rollout::may_migrate(view, instance)
 }
 
 fn need_of_empty_slot<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Need<'a> {
@@ -197,12 +208,16 @@ fn awaits_return(view: &ServiceView<'_>, target: Target<'_>) -> bool {
 
 /// Starts an instance when its predecessors and the restart delay allow it.
 fn start<'a>(view: &ServiceView<'a>, target: Target<'a>, defect: Option<StopReason>) -> Need<'a> {
+    if !view.context.is_due(blocked_until(view, target)) {
+        return Need::Wait(WaitReason::AbandonedWriter);
+    }
+
     let others: Vec<_> = view.members(target.id).filter(|member| member.instance.is_reachable).collect();
     let is_excluded = others.iter().any(|other| excludes_successor(view, target, other.instance));
     // The agent of a global slot may still run the instance of a slot that was removed.
     let mut neighbors = target.slot.agent.iter().flat_map(|agent| view.slots_on(agent));
     let has_neighbor = neighbors.any(|slot| *slot != target.id);
-    let may_still_write = !view.context.is_due(may_write_until(view, target));
+    let may_still_write = !view.context.is_due(level_1::end_of_grace(view, target));
 
     let reason = if others.len() > 1 || is_excluded || has_neighbor || may_still_write {
         WaitReason::Predecessor

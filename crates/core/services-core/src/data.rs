@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mesarch_fault_injection::{Fault, on};
 use mesarch_proto::instructions::Instructions;
 use mesarch_state::{
     State,
@@ -15,7 +16,7 @@ use mesarch_types::{
     data::{VolumeId, VolumeKind},
 };
 
-use crate::context::{ServiceView, Target};
+use crate::context::{Context, ServiceView, Target};
 
 /// The reason why an instance of a service cannot move. A drain stops instances in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,14 +139,26 @@ pub(crate) fn has_moved(view: &ServiceView<'_>, instance: &Instance) -> bool {
     locations.iter().any(|location| matches!(location, Location::Local(agent) if *agent != instance.agent))
 }
 
-/// Returns true if an instance of `spec` writes shared data, and its service is not made for several writers.
-pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, spec: &ServiceSpec) -> bool {
-    let is_single = !view.spec.is_global && view.service.replicas <= 1;
-    let has_shared_data = view.context.stack.mounted_volumes(spec).any(|(id, usage)| {
-        let location = view.context.state.volume(&id).map(|volume| &volume.location);
-        usage == VolumeUse::Shared || matches!(location, Some(Location::Shared(_)))
-    });
-    is_single && spec.template.writes_data && has_shared_data
+/// Returns true if an instance writes shared data, and no second one may do so. That includes a job with a
+/// single task.
+pub(crate) fn is_only_shared_writer(view: &ServiceView<'_>, instance: &Instance) -> bool {
+    let Context { state, stack, .. } = view.context;
+    let Some(spec) = stack.effective_spec(view.name, instance.revision) else { return false };
+
+    let is_job = spec.job.is_some() && view.service.one_off.is_none();
+    let is_single_task = is_job && !spec.is_global && view.service.replicas <= 1;
+    (is_single_task || state.is_single_writer(stack, view.name, spec))
+        && state.written_shared_data(stack, spec).next().is_some()
+}
+
+/// Returns true if a slot is not the first, and its revision writes data that replicas may not share. No
+/// request asks for that. But new replicas apply at once, and a rollout may wait or fail.
+pub(crate) fn is_surplus_writer(view: &ServiceView<'_>, target: Target<'_>) -> bool {
+    let Context { state, stack, .. } = view.context;
+    let spec = stack.effective_spec(view.name, target.revision);
+    target.id.number > 1
+        && spec.is_some_and(|spec| state.is_single_writer(stack, view.name, spec))
+        && !on(Fault::IgnoreSingleWriter)
 }
 
 /// Returns the agent that has refused a slot whose data is all shared, and one of these volumes. The slot
@@ -291,7 +304,7 @@ pub(crate) fn may_start_elsewhere(view: &ServiceView<'_>, instance: &Instance) -
     let locations = locations(view.context.state, view.context.stack, view.name, instance);
     let has_local_data =
         locations.iter().any(|location| matches!(location, Location::Local(_) | Location::Restored(_)));
-    !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, view.spec_in(instance.revision))
+    !view.spec.is_global && !has_local_data && !is_only_shared_writer(view, instance)
 }
 
 /// Returns true if an instance of another service still writes a volume that this slot takes over from it.

@@ -43,6 +43,7 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         published_addresses,
         aliases,
         is_discoverable,
+        replicas_share_data,
     } = spec;
 
     // `compile` adds the last port of a gang.
@@ -86,6 +87,7 @@ pub fn decompile(name: &str, spec: &ServiceSpec, role: &Role) -> pb::Service {
         labels: labels.clone(),
         aliases: aliases.iter().cloned().collect(),
         is_discoverable: *is_discoverable,
+        replicas_share_data: *replicas_share_data,
         ..minimal
     }
 }

@@ -454,6 +454,11 @@ impl Compiler<'_> {
             "deploy.replicas",
             "is not possible in a global mode",
         );
+        self.require(
+            !service.replicas_share_data || (service.job.is_none() && !service.is_global),
+            "x-mesarch.replicas_share_data",
+            "is only for replicated services; jobs and global services need no such line",
+        );
 
         if let Err(error) = check_label_keys(service.labels.keys().map(String::as_str)) {
             self.fail(format_args!("deploy.labels: {error}"));
@@ -488,6 +493,7 @@ impl Compiler<'_> {
             may_stop_early,
             job: service.job.as_ref().map(|job| self.job(job)),
             labels: service.labels.clone(),
+            replicas_share_data: service.replicas_share_data,
         }
     }
 

@@ -75,6 +75,7 @@ impl Fields {
         fields.hide("placement", &spec.placement);
         fields.hide("deploy.labels", &spec.labels);
         fields.show("discovery", spec.is_discoverable);
+        fields.show("replicas_share_data", spec.replicas_share_data);
 
         for (port, target) in &spec.published {
             let address = spec.published_addresses.get(port).map(|address| format!(" from {address}"));

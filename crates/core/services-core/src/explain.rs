@@ -1,16 +1,20 @@
 //! Explains a [`WaitReason`] with names and numbers. The log has only the reason, because the numbers change
 //! all the time.
 
+use std::collections::BTreeSet;
+
 use mesarch_state::{
     State,
     model::{
         Agent, Excuse,
-        stack::{Location, SlotId, Stack, VolumeUse, WaitReason},
+        stack::{Consent, Location, SlotId, Stack, VolumeUse, WaitReason},
     },
 };
 use mesarch_types::{
     AgentId, ConditionsByAgent, Constraint, FaultDomain, Millis, Predicate, Quantities, Resources, Role,
-    Scalar, Selector, WallMillis, text::first_few,
+    Scalar, Selector, WallMillis,
+    data::VolumeId,
+    text::{first_few, shell_word},
 };
 
 use crate::{
@@ -117,12 +121,14 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::Constraints => absent_match(view, target).or_else(|| constraints(view, target)),
         WaitReason::Unreachable => unheard_agent(view, target)
             .or_else(|| absent_data(view, target))
+            .or_else(|| unreachable_writer(view, target))
             .or_else(|| silent_agent(view, target)),
         WaitReason::Survey => unanswered_survey(view, target),
         WaitReason::Volume => refused_data(view, target).or_else(|| absent_data(view, target)),
         WaitReason::VolumeMissing | WaitReason::VolumeCopies | WaitReason::VolumesApart => {
             conflict(view, target).or_else(|| unclear_data(view, target, reason))
         }
+        WaitReason::AbandonedWriter => abandoned_writer(view, target),
         WaitReason::Consent => stranded_data(view, target),
         WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", agent_count(&agents))),
         WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),
@@ -268,7 +274,32 @@ fn unheard_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
     let host = &data::awaited_agent(view, target)?.spec.hostname;
     Some(format!(
         "{host} has not answered since the restore, and may write its data or have a newer copy; if that machine is lost, \
-         run `mesarch gone {host}`. For local data, `mesarch stack volume assign` also ends the wait"
+         make sure that it is off, and run `mesarch gone {host}`. For local data, `mesarch stack volume assign` also ends the wait"
+    ))
+}
+
+fn unreachable_writer(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let instance = view.members(target.id).find(|member| !member.instance.is_reachable)?.instance;
+    let spec = stack.effective_spec(view.name, instance.revision)?;
+    if view.spec.restart.replace_after.is_some() || !state.is_single_writer(stack, view.name, spec) {
+        return None;
+    }
+
+    let mut flags = BTreeSet::new();
+    for mount in state.written_shared_data(stack, spec) {
+        let name = Consent::name_of_data(&VolumeId::of_source(&stack.name, &mount.source));
+        flags.insert(format!(" --allow {}", shell_word(&name)));
+    }
+    if flags.is_empty() {
+        return None;
+    }
+
+    let host = state.host_of(&instance.agent);
+    Some(format!(
+        "{host} does not answer; the instance is not replaced, because it may still write shared data; if that \
+         machine is off for good, run `mesarch gone {host}{}`",
+        String::from_iter(flags)
     ))
 }
 
@@ -278,10 +309,6 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
 
     let outlook = if view.spec.is_global {
         "its slot stays until the agent is unreachable"
-    } else if view.spec.restart.replace_after.is_none()
-        && data::is_only_shared_writer(view, view.spec_in(instance.revision))
-    {
-        "the instance is not replaced, because it may still write shared data"
     } else {
         match agent.silence?.excuse {
             Some(Excuse::Restart | Excuse::Refusal) => {
@@ -297,6 +324,18 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
         }
     };
     Some(format!("{} does not answer; {outlook}", agent.spec.hostname))
+}
+
+fn abandoned_writer(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let Context { state, stack, .. } = view.context;
+    let (id, writer) = state.blocking_writers(stack, view.name, target.revision).into_iter().next()?;
+    let host = &writer.host;
+    Some(format!(
+        "the agent on {host} is gone, but has not reported the end of an instance that may write {id}; make sure \
+         that this instance or its machine is off, and run `mesarch stack resume {} --allow {}`",
+        stack.name,
+        shell_word(&Consent::name_of_data(&id))
+    ))
 }
 
 fn stranded_data(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {

@@ -17,9 +17,6 @@ const BACKOFF_BASE_MIN: Millis = Millis(100);
 /// Default time for which an agent is silent before its instances are replaced.
 const REPLACE_AFTER: Millis = Millis::from_secs(10);
 
-/// Time beyond the grace period that a removed agent gets to learn of its removal, and to kill a program.
-const KILL_MARGIN: Millis = Millis::from_secs(5);
-
 /// Number of stalls in a row from which a slot waits. A single one is probably a coincidence.
 const STALLS_UNTIL_DELAY: u32 = 2;
 /// Time for which the slot then waits after each stall.
@@ -45,7 +42,7 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
 
     // A job's task gets a successor only on request. A one-off command writes the data of its service.
     let is_of_service = view.spec.job.is_none() || view.service.one_off.is_some();
-    let is_only_writer = data::is_only_shared_writer(view, view.spec_in(instance.revision));
+    let is_only_writer = data::is_only_shared_writer(view, instance);
     let may_still_write = is_of_service && is_only_writer && !on(Fault::IgnorePredecessor);
     let delay = match view.spec.restart.replace_after {
         None if may_still_write => Some(Millis::FOREVER),
@@ -100,37 +97,10 @@ pub(crate) fn stall_delay_end(target: Target<'_>) -> Option<Millis> {
     Some(stalls.last_at.saturating_add(STALL_DELAY))
 }
 
-/// The cluster time until which the only writer of shared data may still run on an agent that was removed.
-///
-/// The masters end the tasks of such an agent at once. But if the agent is alive, it only begins to stop them
-/// then, and gives each its grace period.
-pub(crate) fn may_write_until(view: &ServiceView<'_>, target: Target<'_>) -> Millis {
-    let spec = target.slot.revision.map_or(target.spec, |revision| view.spec_in(revision));
-    if !data::is_only_shared_writer(view, spec) {
-        return Millis::ZERO;
-    }
-
-    let ended_at = match &target.slot.last_end {
-        Some(end) if view.context.state.agent(&end.agent).is_none() => Some(end.at),
-        // A new slot does not know the writer of a slot or a stack that was removed just before.
-        None if target.slot.revision.is_none() => last_removal(view.context),
-        _ => None,
-    };
-    let wait = grace_period(&spec.template.task).saturating_add(KILL_MARGIN);
-    ended_at.map_or(Millis::ZERO, |at| at.saturating_add(wait))
-}
-
-/// The cluster time at which an agent was last removed from the cluster.
-fn last_removal(context: &Context<'_>) -> Option<Millis> {
-    let state = context.state;
-    let away_since = state.unreachable_agents().map(|away| away.since).max();
-
-    // A gone agent has only a time of day. One in the future comes from a wrong clock.
-    let gone = state.newest_gone_agents().next().and_then(|id| state.gone_agent(id));
-    let age_ms = gone.and_then(|gone| context.inputs.wall.0.checked_sub(gone.wall.0));
-    let gone_since = age_ms.map(|age_ms| context.inputs.now.saturating_sub(Millis(age_ms)));
-
-    away_since.max(gone_since)
+/// The cluster time until which a slot waits, because a writer on a gone agent may still use its data.
+pub(crate) fn blocked_until(view: &ServiceView<'_>, target: Target<'_>) -> Millis {
+    let Context { state, stack, .. } = view.context;
+    state.blocked_until(stack, view.name, target.revision)
 }
 
 /// The time between the stop signal and SIGKILL in an encoded `TaskInfo`; zero if it names none.

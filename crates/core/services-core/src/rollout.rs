@@ -32,9 +32,6 @@ use crate::{
     unknown,
 };
 
-const UNHEALTHY_MIGRATION: &str =
-    "a new instance is unhealthy, and keeps running; a slow start needs a longer `healthcheck.start_period`";
-
 /// The state of a dependency.
 enum Dependency {
     Satisfied,
@@ -240,7 +237,10 @@ fn failure(view: &ServiceView<'_>) -> Option<String> {
         return Some(failure);
     }
     if has_unhealthy_migration(view) {
-        return Some(UNHEALTHY_MIGRATION.to_owned());
+        return Some(format!(
+            "a new instance is unhealthy, and is killed if that lasts {} (`x-mesarch.replace_unhealthy_after`)",
+            duration(view.spec.restart.replace_unhealthy_after)
+        ));
     }
 
     let rollout = &view.service.rollout;

@@ -13,8 +13,8 @@ use mesarch_types::{Millis, WallMillis};
 use crate::{
     agents::filter,
     context::{Context, Member, ServiceView},
-    data, job, placement, queue,
-    replacement::{awaited_until, may_write_until, restart_time, stall_delay_end},
+    data, job, level_1, placement, queue,
+    replacement::{awaited_until, blocked_until, restart_time, stall_delay_end},
     rollout,
     schedule::Schedule,
     survey, transition,
@@ -135,10 +135,11 @@ impl Wakeup {
             if reason == WaitReason::RestartDelay {
                 self.wake_at(restart_time(&view.spec.restart, slot));
             }
-            if reason == WaitReason::Predecessor
+            if matches!(reason, WaitReason::Predecessor | WaitReason::AbandonedWriter)
                 && let Some(target) = view.target(*id)
             {
-                self.wake_at(may_write_until(view, target));
+                self.wake_at(blocked_until(view, target));
+                self.wake_at(level_1::end_of_grace(view, target));
             }
             if let Some(end) = view.target(*id).and_then(stall_delay_end) {
                 self.wake_at(end);
@@ -251,6 +252,8 @@ fn depends_on_agents(view: &ServiceView<'_>, slot: SlotId, reason: WaitReason) -
         WaitReason::OtherSlots
         | WaitReason::RestartDelay
         | WaitReason::Stalls
+        | WaitReason::SingleWriter
+        | WaitReason::AbandonedWriter
         | WaitReason::Predecessor
         | WaitReason::Unreachable
         | WaitReason::Availability => view.spec.limit_per_agent().is_some() && view.has_ready_instance(slot),

@@ -1,9 +1,8 @@
-//! Warns of replicas that may destroy or split the data of a database.
+//! Warns of replicas that split the data in anonymous volumes.
 //!
-//! Such a change often needs no consent: web servers that share their uploads look the same to the masters.
+//! The masters refuse no such change, because many images of web servers have a VOLUME for a cache.
 
-use mesarch_state::{State, model::stack::VolumeUse};
-use mesarch_types::{data::VolumeId, text::first_few};
+use mesarch_state::State;
 
 /// Returns the warnings that apply to a stack after a change, and did not apply before it.
 pub fn replica_warnings(before: &State, after: &State, stack: &str) -> Vec<String> {
@@ -21,16 +20,6 @@ fn warnings_in(state: &State, stack: &str) -> Vec<String> {
     for (name, service) in stack.services.iter().filter(|(_, service)| service.replicas > 1) {
         let Some(spec) = stack.target_spec(name) else { continue };
         let template = &spec.template;
-
-        let data = template.volumes.iter().filter(|(_, usage)| **usage != VolumeUse::Ephemeral);
-        let written = data.filter(|(source, _)| template.writes(source));
-        let ids = first_few(written.map(|(source, _)| VolumeId::of_source(&stack.name, source)));
-        if !ids.is_empty() {
-            warnings.push(format!(
-                "{name}: its replicas write the same files in {ids}, which destroys a database; keep a \
-                 database at one replica, and add `:ro` to a mount that is only read"
-            ));
-        }
 
         let has_copy = service.unbound_copy.is_some() || state.volume(&stack.slot_volume(name)).is_some();
         if has_copy && template.may_keep_anonymous_volumes {

@@ -47,8 +47,8 @@ pub use offer::{AcceptOffers, DeclineOffers, IssueOffers, OfferItem, RecordWaits
 pub use operation::{AcknowledgeOperation, Operation, ResourcesStored, StoredResources};
 pub use security::{AuditSubject, Audited, SecurityChange};
 pub use stack::{
-    ChangeStack, EndShutdownDelays, ForgetVolume, InstanceLaunch, OfferRequest, PlaceChange, ServiceAction,
-    SlotDemand, StackChange, StepStack, SurveyResult,
+    ChangeStack, EndShutdownDelays, ForgetVolume, InstanceLaunch, OfferRequest, PlaceChange, ReportShutdown,
+    ServiceAction, SlotDemand, StackChange, StepStack, SurveyResult,
 };
 pub use status_update::{AcknowledgeUpdates, Acknowledgement, AgentForgot, RecordUpdates, StatusUpdate};
 pub use task::{
@@ -229,6 +229,9 @@ pub enum Command {
     /// Ends the shutdown delays of closing instances that have no connections. Other instances are ignored.
     #[n(75)]
     EndShutdownDelays(#[n(0)] EndShutdownDelays),
+    /// Records that all programs of a removed agent have ended, which frees the data that they wrote.
+    #[n(76)]
+    ReportShutdown(#[n(0)] ReportShutdown),
 }
 
 impl Command {

@@ -4,18 +4,20 @@
 //! At that level, no slot owns its quota. Instead, an instance on a silent agent is *replaced*, and stops
 //! using quota, when its stack declares or launches the successor. It counts again if the agent returns.
 
+use std::sync::Arc;
+
 use mesarch_types::{AgentId, FrameworkId, Role, demand::level_1::Wait};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
 use crate::{
-    LEVEL_2, Outcome,
+    LEVEL_2, Outcome, State,
     allocation_policy::{Direction, counted_for},
     apply_context::ApplyContext,
     change::Change,
     model::{
         Agent, TaskKey,
-        stack::{SlotId, Stack},
+        stack::{Service, SlotId, Stack},
     },
 };
 
@@ -25,6 +27,13 @@ pub struct RecordWaits {
     /// The waits that have changed; `None` for those that have ended.
     #[n(0)]
     pub waits: Vec<(FrameworkId, Role, Option<Wait>)>,
+}
+
+impl State {
+    /// Returns true if the replicas of a service may share data, because they began to do so at level 1.
+    pub(crate) fn has_replicas_of_level_1(&self, service: &Service) -> bool {
+        if self.level() < LEVEL_2 { service.replicas > 1 } else { service.has_replicas_of_level_1 }
+    }
 }
 
 impl ApplyContext<'_> {
@@ -55,7 +64,20 @@ impl ApplyContext<'_> {
             }
         }
         for stack in state.stacks() {
+            self.keep_replicas(&stack.name);
             self.change(Change::Stack(stack.name.clone()));
+        }
+    }
+
+    /// Lets the services of a stack keep the replicas that write the same data without a declaration.
+    fn keep_replicas(&mut self, name: &str) {
+        let Some(stack) = self.state.stacks.get_mut(name).map(Arc::make_mut) else { return };
+        for (name, service) in stack.services.clone() {
+            let mut specs = service.revisions_in_use().filter_map(|revision| stack.spec(&name, revision));
+            if service.replicas > 1 && specs.any(|spec| spec.template.written_data().next().is_some()) {
+                let marked = Service { has_replicas_of_level_1: true, ..Service::clone(&service) };
+                stack.services.insert(name, Arc::new(marked));
+            }
         }
     }
 

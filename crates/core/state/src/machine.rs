@@ -22,7 +22,7 @@ use crate::{
     model::{
         Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, MasterEvent, Offer, Operation,
         OperationKey, RemovedFramework, Security, Task, TaskGroup, TaskKey, TermStart, UnreachableAgent,
-        stack::{RemovedStack, SlotKey, Stack, Vacancy, Volume},
+        stack::{AbandonedWriter, RemovedStack, SlotKey, Stack, Vacancy, Volume},
     },
     outcome::{CommandRejection, Outcome},
     pending_deliveries::PendingDeliveries,
@@ -97,6 +97,8 @@ pub struct State {
     pub(crate) vacancies: OrdMap<SlotKey, Vacancy>,
     /// Oldest first.
     pub(crate) removed_stacks: Vector<RemovedStack>,
+    /// Oldest first.
+    pub(crate) abandoned_writers: Vector<AbandonedWriter>,
     pub(crate) volumes: OrdMap<VolumeId, Volume>,
     /// Separate from `volumes`, because global and ephemeral volumes have no location.
     pub(crate) volume_namespaces: OrdMap<VolumeId, UserNamespace>,
@@ -284,6 +286,7 @@ impl ApplyContext<'_> {
             Command::StepStack(c) => self.step_stack(c),
             Command::ForgetVolume(c) => Ok(self.forget_volume(&c)),
             Command::EndShutdownDelays(c) => Ok(self.end_shutdown_delays(&c)),
+            Command::ReportShutdown(c) => Ok(self.report_shutdown(&c)),
         }
     }
 }

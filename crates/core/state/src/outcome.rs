@@ -153,6 +153,12 @@ pub enum StackError {
          the newest file, or give up that data with `mesarch stack resume {stack} --allow data:{volume}`"
     )]
     RunLacksData { stack: String, volume: String },
+    #[error(
+        "several replicas of {service} would write the same files in {data}, which destroys a database. Keep \
+         one replica (`mesarch service scale {stack}/{service} 1`), or mount the data with `:ro`. If the program is made for shared files, add this line to \
+         the service, and deploy: `x-mesarch: {{ replicas_share_data: true }}`"
+    )]
+    ReplicasWriteData { stack: String, service: String, data: String },
     #[error("{value} {what} exceed the limit of {max}")]
     Limit { what: &'static str, value: usize, max: usize },
 }

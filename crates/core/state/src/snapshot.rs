@@ -30,7 +30,7 @@ use crate::{
         Agent, AgentKey, AuditRecord, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer,
         InverseOfferKey, KeyFingerprint, Maintenance, Offer, Operation, RemovedFramework, Security, Task,
         TaskGroup, UnreachableAgent,
-        stack::{RemovedStack, Stack, Volume},
+        stack::{AbandonedWriter, RemovedStack, Stack, Volume},
     },
 };
 
@@ -139,6 +139,8 @@ enum Record {
     VolumeNamespace(#[n(0)] VolumeId, #[n(1)] UserNamespace),
     #[n(26)]
     RemovedStack(#[n(0)] RemovedStack),
+    #[n(27)]
+    AbandonedWriter(#[n(0)] AbandonedWriter),
 }
 
 /// Writes a state, one record at a time.
@@ -243,6 +245,7 @@ impl State {
             .chain(self.audit.iter().cloned().map(Record::Audit))
             .chain(self.stacks.values().cloned().map(Record::Stack))
             .chain(self.removed_stacks.iter().cloned().map(Record::RemovedStack))
+            .chain(self.abandoned_writers.iter().cloned().map(Record::AbandonedWriter))
             .chain(self.volumes.iter().map(|(id, volume)| Record::Volume(id.clone(), volume.clone())))
             .chain(
                 self.volume_namespaces.iter().map(|(id, users)| Record::VolumeNamespace(id.clone(), *users)),
@@ -288,6 +291,7 @@ impl State {
             Record::Audit(record) => self.audit.push_back(record),
             Record::Stack(stack) => drop(self.stacks.insert(stack.name.clone(), stack)),
             Record::RemovedStack(removed) => self.removed_stacks.push_back(removed),
+            Record::AbandonedWriter(writer) => self.abandoned_writers.push_back(writer),
             Record::Volume(id, volume) => drop(self.volumes.insert(id, volume)),
             Record::VolumeNamespace(id, namespace) => {
                 self.volume_namespaces.insert(id, namespace);

@@ -184,6 +184,7 @@ const EXTENSION: &[Row] = &[
     Row::read("replace_unhealthy_after", |field, draft| {
         draft.service.replace_unhealthy_after_ms = field.duration_or_never_ms();
     }),
+    Row::read("replicas_share_data", |field, draft| draft.service.replicas_share_data = field.is_true()),
     Row::read("retry_unreachable", |field, draft| draft.job.retry_unreachable = field.boolean()),
     Row::refused(
         "runtime",

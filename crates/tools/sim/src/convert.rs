@@ -178,7 +178,7 @@ pub(crate) fn agent_spec(number: usize, host: &Host) -> AgentSpec {
 /// The first message of agent `number` on the link with the serial `link`.
 pub(crate) fn hello(number: usize, host: &Host, link: u64, hello: agent::Hello) -> LinkHandshake {
     let spec = agent_spec(number, host);
-    let nonce = [number as u8 + 1; 16];
+    let nonce = nonce(number);
     let process = mesarch_leader_core::Process { id: nonce, link, has_moved: false };
     let Some(agent) = hello.agent else {
         return LinkHandshake::Register { nonce, spec, process };
@@ -195,6 +195,11 @@ pub(crate) fn hello(number: usize, host: &Host, link: u64, hello: agent::Hello) 
         stored: hello.stored,
         process,
     })
+}
+
+/// The nonce of the agent on a host.
+pub(crate) fn nonce(number: usize) -> [u8; 16] {
+    [number as u8 + 1; 16]
 }
 
 /// Converts an agent's inventory.

@@ -10,7 +10,7 @@ use strum::{VariantArray, VariantNames};
 use crate::scenario::Step;
 
 /// The reasons that scenarios can cause. The others need Docker, images, constraints or permissions.
-const WAITS: [WaitReason; 16] = [
+const WAITS: [WaitReason; 17] = [
     WaitReason::Offer,
     WaitReason::OtherSlots,
     WaitReason::RestartDelay,
@@ -27,6 +27,7 @@ const WAITS: [WaitReason; 16] = [
     WaitReason::Quota,
     WaitReason::GangTooLarge,
     WaitReason::Stalls,
+    WaitReason::AbandonedWriter,
 ];
 const HOLDS: [HoldPrecedence; 3] =
     [HoldPrecedence::Owed, HoldPrecedence::Guarantee, HoldPrecedence::Ordinary];

@@ -7,7 +7,8 @@ use mesarch_leader_core::ProposalId;
 use mesarch_services_core::Survey;
 use mesarch_state::{Command, command::OutboxPosition};
 use mesarch_types::{
-    AgentId, Epoch, FencingToken, FrameworkId, OfferId, OperationId, StreamId, TaskId, TaskState, UpdateUuid,
+    AgentId, Epoch, FencingToken, FrameworkId, Millis, OfferId, OperationId, StreamId, TaskId, TaskState,
+    UpdateUuid,
 };
 
 use crate::{people::Request, scenario::Step};
@@ -48,6 +49,8 @@ pub(crate) enum Event {
     Connect { agent: usize },
     /// An agent's process restarts.
     Start { agent: usize },
+    /// An agent that is shut down tries to report that, until a deadline.
+    ReportShutdown { agent: usize, deadline: Millis },
     /// An executor acts.
     Executor { agent: usize, run: Run, act: Act },
     /// A scheduler tries to subscribe.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesarch_agent_core::{Agent, Config, Input, Now, Output, Record, Run};
 use mesarch_mesos_api::gang;
+use mesarch_state::{Command, command::ReportShutdown};
 use mesarch_types::{AgentId, Millis, Resource, Resources, WallMillis, data::DataUse};
 
 use crate::{
@@ -13,6 +14,9 @@ use crate::{
     process::{Process, StartedTask},
     world::World,
 };
+
+/// Time for which an agent tries to report its shutdown.
+const REPORT_WITHIN: Millis = Millis::from_secs(15);
 
 /// An agent machine.
 #[derive(Default)]
@@ -167,11 +171,35 @@ impl World {
             return;
         };
 
+        let was_shut_down = core.ended().is_some();
         let outputs = core.step(now, input);
         if host.id.is_none() {
             host.id = core.id().cloned();
         }
+        if !was_shut_down && host.is_shut_down() {
+            let deadline = self.now.saturating_add(REPORT_WITHIN);
+            self.soon(1, 500, Event::ReportShutdown { agent, deadline });
+        }
         self.perform_agent(agent, outputs);
+    }
+
+    /// Repeats the report as long as the real agent does at most, so it also arrives twice.
+    pub(crate) fn report_shutdown(&mut self, agent: usize, deadline: Millis) {
+        let host = &self.hosts[agent];
+        let Some((core, id)) = host.core.as_ref().zip(host.id.clone()) else { return };
+        if !host.is_shut_down() || self.now > deadline {
+            return;
+        }
+
+        let report =
+            ReportShutdown { agent: id, nonce: convert::nonce(agent), newest: core.durable().newest };
+        let is_awaited = self.master.state.awaits_report(&report, self.cluster_time());
+        if is_awaited && self.now >= host.away_until {
+            self.submit_call(Command::ReportShutdown(report));
+        }
+        if is_awaited {
+            self.soon(200, 4000, Event::ReportShutdown { agent, deadline });
+        }
     }
 
     fn perform_agent(&mut self, agent: usize, outputs: Vec<Output>) {

@@ -13,7 +13,7 @@ use mesarch_state::{
     },
     model::{
         Agent, MachineId, MachineMode,
-        stack::{Pause, Revision},
+        stack::{Consent, Pause, Revision},
     },
     outcome::{OperatorError, StackError},
 };
@@ -233,7 +233,7 @@ impl World {
             Step::Reactivate { host } => {
                 Command::ReactivateAgent(ReactivateAgent { agent: self.agent_id(host)? })
             }
-            Step::MarkGone { host } => Command::MarkAgentGone(MarkAgentGone { agent: self.agent_id(host)? }),
+            Step::MarkGone { host } => Command::MarkAgentGone(MarkAgentGone::of(self.agent_id(host)?)),
             Step::PlanMaintenance { host, in_seconds } => {
                 let start_ms = self.true_wall().0 + in_seconds * 1000;
                 let unavailability =
@@ -290,7 +290,7 @@ impl World {
             Step::Stop { stack, service } => self.change(stack, StackChange::Stop(service.to_owned())),
             Step::Start { stack, service } => self.change(stack, StackChange::Start(service.to_owned())),
             Step::Pause { stack } => self.change(stack, StackChange::Pause(Pause::User)),
-            Step::Resume { stack } => self.change(stack, StackChange::Resume),
+            Step::Resume { stack } => self.resume(stack),
             Step::Remove { name } => self.change(name, StackChange::Remove).or_else(|| self.tear_down(name)),
             Step::Schedule { replaces } => {
                 Some(self.deploy(SCHEDULED_JOB, "*", scheduled_job(replaces), false))
@@ -298,6 +298,24 @@ impl World {
             Step::Submit(work) => Some(self.submit_stack(work)),
             _ => None,
         }
+    }
+
+    /// Resumes a stack. Its user frees the blocked data of each writer whose machine is known to be off.
+    fn resume(&self, name: &str) -> Option<Command> {
+        let Command::ChangeStack(mut request) = self.change(name, StackChange::Resume)? else { return None };
+        let state = &self.master.state;
+        let blocking = state.writers_blocking_stack(state.stack(name)?);
+        let is_off = |agent: &AgentId| {
+            let mut hosts = self.hosts.iter().filter(|host| host.id.as_ref() == Some(agent));
+            hosts.all(|host| host.processes.is_empty() && (host.is_lost() || host.is_shut_down()))
+        };
+
+        for (id, _) in &blocking {
+            if blocking.iter().all(|(other, writer)| other != id || is_off(&writer.agent)) {
+                request.allow.insert(Consent::name_of_data(id));
+            }
+        }
+        Some(Command::ChangeStack(request))
     }
 
     fn submit_stack(&mut self, work: Work) -> Command {

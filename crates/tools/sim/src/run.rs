@@ -135,7 +135,9 @@ impl World {
                 mounts.pop_last();
             }
 
-            let Service { name, replicas, is_global, has_check, has_image, .. } = *service;
+            // Services that exchange volumes while they get replicas wait for each other, and fail.
+            let replicas = if mounts.is_empty() { service.replicas } else { service.replicas.min(1) };
+            let Service { name, is_global, has_check, has_image, .. } = *service;
             let plain =
                 Service { name, replicas, is_global, has_check, has_image, mounts, ..Service::default() };
             *service = Service { version: FINAL_VERSION, cpus: 0.1, ..plain };
@@ -242,7 +244,12 @@ impl World {
             let mut slots = stack.services.values().flat_map(|service| service.slots.values());
             let lacks_consent = slots.any(|slot| matches!(slot.wait, Some((WaitReason::Consent, _))));
 
+            let is_blocked = !self.master.state.writers_blocking_stack(stack).is_empty();
+
             if is_final && !lacks_consent {
+                if is_blocked {
+                    self.repair(Step::Resume { stack: name });
+                }
                 self.give_up_lost_data(name, spare);
             } else {
                 // The role counts only for a new stack.

@@ -201,6 +201,7 @@ impl World {
             Event::AgentEndGone { agent, conn } => self.agent_end_gone(agent, conn),
             Event::Connect { agent } => self.connect(agent),
             Event::Start { agent } => self.start_agent(agent),
+            Event::ReportShutdown { agent, deadline } => self.report_shutdown(agent, deadline),
             Event::Executor { agent, run, act } => self.executor_acts(agent, &run, act),
             Event::Subscribe { scheduler } => self.subscribe(scheduler),
             Event::Call { scheduler, call } => self.called(scheduler, call),

@@ -339,7 +339,7 @@ impl View {
         let name = &*request.name;
         let mut objects = Objects { total: 1, ..Objects::default() };
         match request.kind() {
-            Kind::Agent => objects.agents.push(self.agent_message(self.find_agent(name)?)),
+            Kind::Agent => objects.agents.push(self.agent_details(self.find_agent(name)?)),
             Kind::Framework => objects.frameworks.push(self.framework_message(self.find_framework(name)?)),
             Kind::Task => {
                 let row = self.find_task(request)?;

@@ -89,7 +89,15 @@ impl View {
             reregistered_time: agent.reregistered.map(seconds),
             tasks: row.tasks as u64,
             volumes: self.volumes_on(&agent.id).iter().take(ITEMS_MAX).map(ToString::to_string).collect(),
+            blocked_data: Vec::new(),
         }
+    }
+
+    /// Like [`Self::agent_message`], with the parts that are too expensive for a list.
+    pub(crate) fn agent_details(&self, row: &AgentRow) -> cluster::Agent {
+        let mut blocked_data = self.blocked_data_on(&row.agent.id);
+        blocked_data.truncate(ITEMS_MAX);
+        cluster::Agent { blocked_data, ..self.agent_message(row) }
     }
 
     pub(crate) fn framework_message(&self, row: &FrameworkRow) -> cluster::Framework {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mesarch_proto::cluster::BlockedData;
 use mesarch_types::{
     AgentId, Role,
     acl::{Action, Permissions},
@@ -19,6 +20,18 @@ pub fn sees_volumes(permissions: &Permissions, role: &Role) -> bool {
 }
 
 impl View {
+    /// Returns the visible shared data that would stay blocked if this agent were marked gone.
+    pub fn blocked_data_on(&self, agent: &AgentId) -> Vec<BlockedData> {
+        let mut data = Vec::new();
+        for writer in self.state.writers_on(agent, self.state.now()) {
+            let item = BlockedData { stack: writer.stack, volume: writer.volume.to_string() };
+            if !data.contains(&item) {
+                data.push(item);
+            }
+        }
+        data
+    }
+
     /// Returns the visible volumes whose data is on this agent.
     pub(crate) fn volumes_on(&self, agent: &AgentId) -> &[VolumeId] {
         let by_agent = self.volumes_by_agent.get_or_init(|| {

@@ -64,7 +64,7 @@ fn a_gone_agent_is_shut_down_now_or_when_it_returns() {
         if !is_connected {
             scene.cluster.input(Input::LinkClosed { link: scene.link });
         }
-        scene.cluster.command(Command::MarkAgentGone(MarkAgentGone { agent: scene.agent.clone() }));
+        scene.cluster.command(Command::MarkAgentGone(MarkAgentGone::of(scene.agent.clone())));
 
         let messages = if is_connected { scene.said() } else { scene.attach(scene.hello()) };
         assert_eq!(messages, [ToAgent::Shutdown { reason: CloseReason::Gone }]);

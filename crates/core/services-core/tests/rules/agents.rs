@@ -93,7 +93,7 @@ fn the_task_of_a_removed_service_is_killed_when_it_returns() {
 
 #[test]
 fn rule_12_a_volume_keeps_its_users_on_one_agent_until_it_is_assigned() {
-    let services = [with_volume(service("a", "v1", 2)), with_volume(service("b", "v1", 1))];
+    let services = [sharing(with_volume(service("a", "v1", 2))), with_volume(service("b", "v1", 1))];
     let mut cluster = Cluster::with(&services);
     assert!(per_agent(&cluster, "").contains(&3));
     let other = per_agent(&cluster, "").iter().position(|count| *count == 0).unwrap();
@@ -383,7 +383,7 @@ fn rule_12_a_removal_waits_for_an_unreachable_instance_with_a_volume() {
     cluster.lose(&agent);
     cluster.change(StackChange::Remove).run(60);
     assert_eq!(cluster.waits("db"), [WaitReason::Unreachable]);
-    cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    cluster.apply(Command::MarkAgentGone(MarkAgentGone::of(agent)));
     cluster.run(0);
     assert!(cluster.state().stack(SHOP).is_none());
 }

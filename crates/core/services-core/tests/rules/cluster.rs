@@ -85,6 +85,11 @@ pub(crate) fn in_docker(mut service: pb::Service, volumes: Value) -> pb::Service
     service
 }
 
+/// Declares that the replicas of a service share their data, if it has several.
+pub(crate) fn sharing(service: pb::Service) -> pb::Service {
+    pb::Service { replicas_share_data: service.replicas() > 1, ..service }
+}
+
 pub(crate) fn with_volume(service: pb::Service) -> pb::Service {
     let source = json!({"type": "DOCKER_VOLUME", "docker_volume": {"name": "data"}});
     in_docker(service, json!([{"mode": "RW", "container_path": "/data", "source": source}]))

@@ -1,4 +1,5 @@
-//! A request names the data that it takes from a service, leaves without a user, or gives a second writer.
+//! A request names the data that it takes from a service, leaves without a user, or lets a further service
+//! write.
 
 use mesarch_proto::stack as pb;
 use mesarch_services_core::{Finding, compile, framework_spec, replica_warnings};
@@ -66,13 +67,17 @@ impl Cluster {
     }
 
     fn second_stack_needs(&self, role: &str, mounts: &str) -> Vec<Consent> {
+        self.missing_consents(&ChangeStack { allow: [].into(), ..self.second_stack(role, mounts) })
+    }
+
+    fn second_stack(&self, role: &str, mounts: &str) -> ChangeStack {
         let services = compile(&[database(mounts)], |_, _| Ok(())).unwrap();
         let create = StackChange::Create {
             framework: framework_spec("stag", &role.into(), "nobody"),
             revision: Revision { services, ..Revision::default() },
             is_detached_run: false,
         };
-        self.missing_consents(&ChangeStack { allow: [].into(), ..self.command("stag", create) })
+        self.command("stag", create)
     }
 }
 
@@ -81,7 +86,7 @@ fn a_week_of_normal_work_needs_no_consent() {
     let file = |image: &str, program: &str, replicas: u32| {
         let mut services = [
             mounting("data:/data", db(program)),
-            mounting("uploads:/uploads", service("web", program, replicas)),
+            sharing(mounting("uploads:/uploads", service("web", program, replicas))),
             mounting("uploads:/uploads", job("migrate", "exit", pb::Job::default())),
             mounting("data:/data:ro", job("backup", "exit", pb::Job::default())),
         ];
@@ -106,6 +111,8 @@ fn a_week_of_normal_work_needs_no_consent() {
     }
     for change in [
         StackChange::Scale("web".into(), 4),
+        StackChange::Scale("web".into(), 0),
+        StackChange::Scale("web".into(), 3),
         StackChange::Stop("web".into()),
         StackChange::Start("web".into()),
         scale(0),
@@ -152,40 +159,68 @@ fn a_global_service_does_not_take_over_the_data_of_one_agent() {
 }
 
 #[test]
-fn a_second_replica_beside_a_writing_sidecar_gets_a_warning() {
-    let mut cluster = Cluster::with(&[database("a:/a"), other("a:/a")]);
-    assert_eq!(cluster.needs(scale(2)), NOTHING);
-    assert!(cluster.warnings_of(scale(2)).contains("db: its replicas write the same files in a,"));
-    assert_eq!(cluster.warnings_of(scale(3)), "");
+fn two_requests_at_once_do_not_add_up_to_a_second_writer() {
+    let mut cluster = Cluster::with(&[database("a:/a:ro")]);
+    let late = cluster.command(SHOP, cluster.deployment(&[database("a:/a")], false));
+
+    let first = cluster.second_stack(SHOP, "a:/a");
+    assert!(matches!(cluster.apply(Command::ChangeStack(first)), Outcome::StackChanged(_)));
+    assert!(matches!(cluster.apply(Command::ChangeStack(late)), Outcome::Denied(_)));
 }
 
 #[test]
-fn a_first_deploy_warns_of_replicas_that_write_a_volume() {
-    for (mounts, replicas, warns) in [("a:/a", 2, true), ("a:/a", 1, false), ("a:/a:ro", 2, false)] {
-        let mut cluster = Cluster::new(1);
-        let deploy = cluster.deployment(&[mounting(mounts, service("db", "v1", replicas))], false);
-        assert_eq!(cluster.warnings_of(deploy).is_empty(), !warns, "{mounts} {replicas}");
+fn each_further_service_needs_consent_whatever_the_data_has_already() {
+    let third = || mounting("a:/a", service("third", "v1", 1));
+    let migrate = || mounting("a:/a", job("migrate", "exit", pb::Job::default()));
+    let pair = || sharing(mounting("a:/a", service("db", "v1", 2)));
+
+    for (old, added, expected) in [
+        (vec![database("a:/a"), other("a:/a")], third(), "data:a"),
+        (vec![database("a:/a"), other("a:/a")], migrate(), "data:a"),
+        (vec![pair()], third(), "data:a"),
+        (vec![pair()], migrate(), ""),
+    ] {
+        let new = [&old[..], &[added]].concat();
+        assert_eq!(Cluster::with(&old).deploy_needs(&new).concat(), expected, "{new:?}");
     }
 }
 
 #[test]
-fn only_the_second_replica_needs_consent() {
+fn a_global_service_or_a_job_with_several_tasks_takes_over_shared_data_only_with_consent() {
+    let array = pb::Service { replicas: Some(2), ..job("other", "exit", pb::Job::default()) };
+    let running = Cluster::with(&[database("nfs-a:/a")]);
+    let mut removed = running.clone();
+    removed.change(StackChange::Remove).run(60);
+
+    for cluster in [running, removed] {
+        for successor in [global(other("nfs-a:/a")), mounting("nfs-a:/a", array.clone())] {
+            let file = [successor];
+            assert_eq!(cluster.deploy_needs(&file), ["data:nfs-a"]);
+            assert_eq!(cluster.clone().deploy(&file).deploy_needs(&file), NOTHING);
+        }
+    }
+
+    let mut with_job = Cluster::with(&[mounting("a:/a", job("db", "exit", pb::Job::default()))]);
+    assert_eq!(with_job.needs(scale(2)), ["data:a"]);
+    assert_eq!(with_job.change(scale(2)).needs(scale(3)), NOTHING);
+}
+
+#[test]
+fn a_removed_stack_returns_beside_the_stack_that_has_taken_its_data_only_with_consent() {
     let mut cluster = Cluster::with(&[database("a:/a")]);
+    cluster.change(StackChange::Remove).run(60);
+    cluster.apply(Command::ChangeStack(cluster.second_stack(SHOP, "a:/a")));
+    assert_eq!(cluster.deploy_needs(&[database("a:/a")]), ["data:a"]);
+}
+
+#[test]
+fn at_level_1_only_the_second_replica_needs_consent() {
+    let mut cluster = Cluster::at_level_1(3);
+    cluster.deploy(&[database("a:/a")]).run(60);
     for (replicas, is_second) in [(0, false), (2, true), (3, false), (1, false), (2, true)] {
         assert_eq!(cluster.needs(scale(replicas)) == ["data:a"], is_second, "{replicas}");
         cluster.change(scale(replicas)).run(60);
     }
-}
-
-#[test]
-fn two_requests_at_once_do_not_add_up_to_a_second_writer() {
-    let mut cluster = Cluster::with(&[database("a:/a"), mounting("a:/a", service("other", "v1", 0))]);
-    cluster.change(scale(0)).run(60);
-    let late = cluster.command(SHOP, scale(1));
-
-    cluster.change(StackChange::Scale("other".into(), 1));
-    assert!(matches!(cluster.apply(Command::ChangeStack(late)), Outcome::Denied(_)));
-    assert_eq!(cluster.stack().services["db"].replicas, 0);
 }
 
 #[test]
@@ -201,7 +236,8 @@ fn an_edit_needs_consent_once_for_the_data_that_it_puts_at_risk() {
         (vec![database("a:/b b:/a")], "data:a data:b"),
         (vec![database("b:/b"), other("a:/a")], "data:a"),
         (vec![pb::Service { is_ephemeral: true, ..same() }], "data:a data:b"),
-        (vec![pb::Service { replicas: Some(2), ..same() }], "data:a data:b"),
+        (vec![sharing(pb::Service { replicas: Some(2), ..same() })], ""),
+        (vec![same(), mounting("a:/a", service("other", "v1", 0))], "data:a"),
         (vec![other("a:/a b:/b")], ""),
         (vec![other("a:/c b:/b")], "data:a"),
         (vec![other("b:/b"), backup("a:/a:ro")], "data:a"),
@@ -212,12 +248,6 @@ fn an_edit_needs_consent_once_for_the_data_that_it_puts_at_risk() {
         assert_eq!(cluster.deploy_needs(&services).join(" "), expected, "{services:?}");
         assert_eq!(cluster.clone().deploy(&services).deploy_needs(&services), NOTHING);
     }
-}
-
-#[test]
-fn a_job_that_writes_does_not_make_a_second_server_harmless() {
-    let prepare = mounting("a:/a", job("prepare", "exit", pb::Job::default()));
-    assert_eq!(Cluster::with(&[database("a:/a"), prepare]).needs(scale(2)), ["data:a"]);
 }
 
 #[test]
@@ -233,7 +263,7 @@ fn a_reader_becomes_the_writer_only_after_the_former_one_has_ended() {
 
 #[test]
 fn a_repair_does_not_return_to_data_that_another_service_has_taken_over() {
-    let pair = |mounts, program| mounting(mounts, service("db", program, 2));
+    let pair = |mounts, program| sharing(mounting(mounts, service("db", program, 2)));
     let mut cluster = Cluster::with(&[pair("a:/a", "v1")]);
     // The rollout stays in the first slot.
     cluster.deploy(&[pair("a:/a:ro b:/b", "mute"), other("a:/a")]).run(10);
@@ -246,7 +276,7 @@ fn a_repair_does_not_return_to_data_that_another_service_has_taken_over() {
 
 #[test]
 fn a_repair_returns_to_old_data_only_if_no_other_service_waits_to_write_it() {
-    let pair = |mounts, program| mounting(mounts, service("db", program, 2));
+    let pair = |mounts, program| sharing(mounting(mounts, service("db", program, 2)));
     for (mount, repairs) in [("a:/a", 0), ("c:/a", 1)] {
         let mut cluster = Cluster::with(&[pair("a:/a", "v1")]);
         // The rollout stays in the first slot, and no agent is in rack 3.
@@ -313,7 +343,7 @@ fn anonymous_volumes_and_data_without_a_record_need_consent_too() {
     assert_eq!(everywhere.deploy_needs(&[global(database("b:/a"))]), ["data:a"]);
 
     let remote = Cluster::with(&[database("nfs-a:/a")]);
-    assert_eq!(remote.needs(scale(2)), ["data:nfs-a"]);
+    assert_eq!(remote.deploy_needs(&[database("nfs-a:/a"), other("nfs-a:/a")]), ["data:nfs-a"]);
     assert_eq!(remote.deploy_needs(&[database("")]), ["data:nfs-a"]);
 }
 
@@ -324,7 +354,7 @@ fn the_removal_of_a_stack_gives_no_consent_for_its_next_deploy() {
     cluster.change(StackChange::Remove).run(60);
 
     assert_eq!(cluster.deploy_needs(&[database("a:/a")]), NOTHING);
-    assert_eq!(cluster.deploy_needs(&[mounting("a:/a", service("db", "v1", 2))]), ["data:a"]);
+    assert_eq!(cluster.deploy_needs(&[database("a:/a"), other("a:/a")]), ["data:a"]);
     let renamed = [database("b:/a")];
     assert_eq!(cluster.deploy_needs(&renamed), ["data:a"]);
     assert_eq!(cluster.deploy(&renamed).deploy_needs(&renamed), NOTHING);
@@ -346,7 +376,7 @@ fn an_automatic_rollback_drops_a_new_mount_but_does_not_switch_to_other_data() {
 #[test]
 fn a_failed_rollout_does_not_switch_to_the_data_of_an_unfinished_one() {
     // The second replica has no agent, so only the first slot completes.
-    let pair = pb::Service { max_replicas_per_node: 1, ..service("db", "v1", 2) };
+    let pair = sharing(pb::Service { max_replicas_per_node: 1, ..service("db", "v1", 2) });
     let mut cluster = Cluster::new(1);
     cluster.deploy(&[mounting("a:/a", pair)]).run(60);
 
@@ -359,8 +389,8 @@ fn a_failed_rollout_does_not_switch_to_the_data_of_an_unfinished_one() {
 #[test]
 fn a_repair_in_a_rollout_does_not_return_to_data_that_the_service_gives_up() {
     for (mounts, repaired) in [("a:/a", "v1"), ("b:/a", "hang")] {
-        let mut cluster = Cluster::with(&[mounting("a:/a", service("db", "v1", 2))]);
-        cluster.deploy(&[mounting(mounts, service("db", "hang", 2))]).run(60);
+        let mut cluster = Cluster::with(&[sharing(mounting("a:/a", service("db", "v1", 2)))]);
+        cluster.deploy(&[sharing(mounting(mounts, service("db", "hang", 2)))]).run(60);
         cluster.crash("db.2").run(60);
         assert_eq!(cluster.programs("db.2"), [repaired]);
     }
@@ -382,7 +412,7 @@ fn data_exists_as_soon_as_an_inventory_shows_that_its_writer_runs() {
     let inventory = cluster.clone().report(&task, TaskState::Running, None).inventory(&task.agent);
 
     cluster.attach(&task.agent, inventory);
-    assert_eq!(cluster.needs(scale(2)), ["data:a"]);
+    assert_eq!(cluster.deploy_needs(&[database("a:/a"), other("a:/a")]), ["data:a"]);
 }
 
 #[test]
@@ -394,7 +424,7 @@ fn two_readers_do_not_wait_for_the_end_of_each_other() {
 
 #[test]
 fn an_automatic_rollback_does_not_bring_back_a_second_writer() {
-    let mut cluster = Cluster::with(&[mounting("a:/a", service("db", "v1", 2))]);
+    let mut cluster = Cluster::with(&[sharing(mounting("a:/a", service("db", "v1", 2)))]);
     cluster.deploy(&[rolling_back(mounting("a:/a", db("crash")))]).run(300);
     assert_eq!(cluster.programs("db"), ["v1"]);
 }
@@ -477,12 +507,11 @@ fn a_mount_that_covers_an_anonymous_volume_needs_consent_once() {
 
 #[test]
 fn a_deploy_after_a_removal_needs_the_same_consents_as_without_it() {
-    let pair = |mounts| mounting(mounts, service("db", "v1", 2));
+    let pair = |mounts| sharing(mounting(mounts, service("db", "v1", 2)));
     for (old, new, expected) in [
         (pair("a:/a"), pair("a:/a"), ""),
         (database("a:/a"), database("a:/b"), "data:a"),
         (database("nfs-a:/a"), database(""), "data:nfs-a"),
-        (database("nfs-a:/a"), pair("nfs-a:/a"), "data:nfs-a"),
         (global(database("a:/a")), global(database("b:/a")), "data:a"),
     ] {
         let mut cluster = Cluster::with(&[old]);
@@ -505,14 +534,6 @@ fn the_data_of_a_removed_stack_exists_before_the_next_stack_has_started() {
 }
 
 #[test]
-fn a_completed_script_does_not_make_a_second_server_harmless() {
-    let mut prepare = mounting("a:/a", service("prepare", "exit", 1));
-    prepare.restart_only_on_failure = true;
-    prepare.task.as_mut().unwrap().health_check = None;
-    assert_eq!(Cluster::with(&[database("a:/a"), prepare]).needs(scale(2)), ["data:a"]);
-}
-
-#[test]
 fn a_writer_counts_until_it_has_ended() {
     let slow = pb::Service { shutdown_delay_ms: Some(20_000), ..database("a:/a") };
     let mut cluster = Cluster::with(&[slow, mounting("a:/a", service("other", "v1", 0))]);
@@ -524,18 +545,6 @@ fn a_writer_counts_until_it_has_ended() {
     for log in [renamed.run(120), cluster.run(120)] {
         let position = |line: &str| log.iter().position(|own| own.ends_with(line)).unwrap();
         assert!(position("-db.1 v1") < position("+other.1 v1"), "{log:?}");
-    }
-}
-
-#[test]
-fn a_backup_does_not_bring_back_a_second_writer() {
-    let backup = Cluster::with(&[mounting("a:/a", service("db", "v1", 2))]);
-    for (replicas, expected) in [(2, ""), (1, "data:a")] {
-        let mut present = backup.clone();
-        present.change(scale(replicas)).run(60);
-        let mut cluster = restore(backup.clone(), &present);
-        cluster.run(60);
-        assert_eq!(cluster.needs(StackChange::Resume).join(" "), expected);
     }
 }
 
@@ -576,8 +585,8 @@ fn data_that_is_newer_than_the_backup_is_not_new() {
     assert_eq!(cluster.deploy_needs(&[database("b:/a"), other("b:/a")]), ["data:b"]);
 
     cluster.change(StackChange::Resume).run(60);
-    let replicated = mounting("b:/a", service("other", "v1", 2));
-    assert_eq!(cluster.deploy_needs(&[database("a:/a"), replicated]), ["data:b"]);
+    let third = mounting("b:/a", service("third", "v1", 1));
+    assert_eq!(cluster.deploy_needs(&[database("a:/a"), other("b:/a"), third]), ["data:b"]);
 }
 
 #[test]

@@ -1,10 +1,7 @@
 //! An instance starts only where its data is.
 
 use mesarch_proto::{
-    instructions::FileOptions,
-    mesos::v1::{DurationInfo, KillPolicy, command_info::Uri},
-    report::InstanceReport,
-    stack as pb,
+    instructions::FileOptions, mesos::v1::command_info::Uri, report::InstanceReport, stack as pb,
 };
 use mesarch_services_core::{
     Finding, Inputs, Pull, PullResults, Simulation, compile, decide, end_conflict, explain, framework_spec,
@@ -13,8 +10,7 @@ use mesarch_services_core::{
 use mesarch_state::{
     Command,
     command::{
-        AgentForgot, ChangeStack, DeactivateAgent, DetachAgent, ForgetVolume, Inventory, MarkAgentGone,
-        StackChange,
+        AgentForgot, ChangeStack, DeactivateAgent, ForgetVolume, Inventory, MarkAgentGone, StackChange,
     },
     model::stack::{Location, WaitReason},
 };
@@ -182,53 +178,11 @@ fn rule_11_the_only_writer_of_shared_data_is_replaced_only_on_request() {
         cluster.finds(PATH, 1, shared()).finds(PATH, 2, shared());
         let db =
             pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", service("db", "v1", replicas)) };
-        cluster.deploy(&[db]).run(60);
+        cluster.deploy(&[sharing(db)]).run(60);
         assert_eq!(cluster.guarded_data("db")[0], "shared shop:/srv/db");
         cluster.lose(&cluster.task("db.1").agent);
         assert_eq!(cluster.run(600), expected);
         assert!(cluster.tasks("db").iter().all(|task| task.agent != cluster.agents[0]));
-    }
-}
-
-#[test]
-fn rule_11_the_only_writer_of_shared_data_gets_its_grace_period_when_its_agent_is_removed() {
-    // The instance of a drained agent is stopping already, and so has not failed.
-    for (replicas, is_drained, expected) in
-        [(1, false, "25 +db.1 v1"), (1, true, "25 +db.1 v1"), (2, false, "1 +db.1 v1")]
-    {
-        let mut cluster = Cluster::new(2);
-        cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
-        let mut db = with_path("RW", "/srv/db", service("db", "v1", replicas));
-        db.shutdown_delay_ms = Some(5000);
-        let grace_period = Some(DurationInfo { nanoseconds: 20_000_000_000 });
-        db.task.as_mut().unwrap().kill_policy = Some(KillPolicy { grace_period });
-        cluster.deploy(&[db]).run(60);
-
-        let agent = cluster.task("db.1").agent;
-        if is_drained {
-            assert!(cluster.drain(&agent).run(1).is_empty());
-        }
-        cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
-        assert_eq!(cluster.run(60), [expected], "{replicas} replicas, drained: {is_drained}");
-    }
-}
-
-#[test]
-fn rule_11_scaling_to_zero_and_back_does_not_end_the_wait_for_a_writer_on_a_removed_agent() {
-    for is_gone in [true, false] {
-        let mut cluster = Cluster::new(2);
-        cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
-        cluster.deploy(&[with_path("RW", "/srv/db", db("v1"))]).run(60);
-
-        let agent = cluster.task("db.1").agent;
-        cluster.apply(if is_gone {
-            Command::MarkAgentGone(MarkAgentGone { agent })
-        } else {
-            let link = cluster.state().agent(&agent).unwrap().link;
-            Command::DetachAgent(DetachAgent { agent, link, has_left: true })
-        });
-        assert!(cluster.change(StackChange::Scale("db".into(), 0)).run(1).is_empty());
-        assert_eq!(cluster.change(StackChange::Scale("db".into(), 1)).run(60), ["4 +db.1 v1"]);
     }
 }
 
@@ -241,7 +195,7 @@ fn rule_11_the_only_writer_of_shared_data_is_not_replaced_while_its_agent_is_sil
         cluster.finds(PATH, 0, shared()).finds(PATH, 1, shared());
         let db =
             pb::Service { replace_after_ms, ..with_path("RW", "/srv/db", service("db", "v1", replicas)) };
-        cluster.deploy(&[db]).run(60);
+        cluster.deploy(&[sharing(db)]).run(60);
 
         cluster.silence(&cluster.task("db.1").agent, false);
         assert_eq!(cluster.run(70), expected);
@@ -476,6 +430,23 @@ fn a_database_runs_until_its_agent_has_the_new_image() {
 }
 
 #[test]
+fn a_migration_runs_until_its_agent_has_the_next_image() {
+    let mut cluster = Cluster::with(&[with_volume(db("v1"))]);
+    cluster.deploy(&[with_volume(db("hang"))]).run(5);
+    let mut typo = with_volume(db("v3"));
+    typo.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap().image = "typo".into();
+    cluster.deploy(&[typo]);
+
+    let [pull]: [Pull; 1] = settle_with(&mut cluster, &PullResults::new()).try_into().unwrap();
+    let mut failing = cluster.clone();
+    settle_with(&mut failing, &[(pull.clone(), Err("no such tag".to_owned()))].into());
+    assert!(failing.stack().services["db"].rollout.failure.is_some() && !is_retired(&failing));
+
+    settle_with(&mut cluster, &[(pull, Ok(()))].into());
+    assert!(is_retired(&cluster));
+}
+
+#[test]
 fn an_update_with_the_same_image_waits_for_no_pull() {
     let mut cluster = updated_to("app:1");
     assert!(settle_with(&mut cluster, &PullResults::new()).is_empty());
@@ -540,7 +511,7 @@ fn rule_19_an_unused_copy_waits_for_an_unheard_agent_until_it_answers_or_the_use
     assert_eq!(assigned.assign("data", 0).run(60), ["0 +db.1 v1"]);
 
     let mut given_up = cluster.clone();
-    given_up.apply(Command::MarkAgentGone(MarkAgentGone { agent: present.agents[1].clone() }));
+    given_up.apply(Command::MarkAgentGone(MarkAgentGone::of(present.agents[1].clone())));
     assert_eq!(given_up.run(60), ["0 +db.1 v1"]);
 
     cluster.finds("data", 1, Finding { is_in_use: true, ..files() });
@@ -609,7 +580,7 @@ fn rule_19_no_slot_starts_the_revision_of_the_backup_on_newer_data() {
     for (is_global, count) in [(true, 3), (false, 2)] {
         let mut cluster = updated_after_backup(|version| {
             let replicated = with_volume(service("db", version, 2));
-            vec![if is_global { global(replicated) } else { replicated }]
+            vec![if is_global { global(replicated) } else { sharing(replicated) }]
         });
         let notes = plan(None, cluster.simulation.clone(), SHOP).services.remove(0).notes;
         assert!(

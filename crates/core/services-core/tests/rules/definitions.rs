@@ -130,7 +130,7 @@ fn denial(outcome: Outcome) -> String {
 #[test]
 fn an_impossible_change_changes_nothing() {
     let mut cluster = Cluster::with(&[
-        with_volume(web("v1")),
+        sharing(with_volume(web("v1"))),
         global(service("log", "v1", 1)),
         job("report", "exit", Job::default()),
     ]);

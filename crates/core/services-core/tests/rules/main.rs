@@ -34,4 +34,5 @@ mod surveys;
 mod task_instructions;
 mod user_namespaces;
 mod volumes;
+mod writers;
 mod zones;

@@ -131,7 +131,7 @@ fn rule_7_a_restart_migrates_nothing() {
 fn rule_10_an_unhealthy_migration_fails_the_update_at_once_and_is_killed_as_in_a_repair() {
     let mut cluster = updating_to("sick");
     assert_eq!(cluster.phase("db"), Phase::Failed);
-    for advice in ["start_period", "mesarch stack resume shop", "mesarch stack rollback shop"] {
+    for advice in ["replace_unhealthy_after", "mesarch stack resume shop", "mesarch stack rollback shop"] {
         assert!(cluster.failure().contains(advice), "{}", cluster.failure());
     }
 

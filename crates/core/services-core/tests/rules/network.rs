@@ -322,7 +322,7 @@ fn all_agents_learn_of_the_newest_gone_agents() {
     let (mut cluster, mut router) = (Cluster::new(66), Router::default());
     let gone: Vec<_> = cluster.agents[1..].iter().map(ToString::to_string).collect();
     for agent in cluster.agents.split_off(1) {
-        cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+        cluster.apply(Command::MarkAgentGone(MarkAgentGone::of(agent)));
         router.refresh(&cluster);
     }
     let table = router.tables.get_mut(cluster.agents[0].as_str()).unwrap();

@@ -496,7 +496,7 @@ fn a_vacant_place_on_an_agent_that_is_gone_keeps_its_quota() {
     let consumed = |cluster: &Cluster| cluster.state().consumed(SHOP).unwrap_or_default();
     let before = consumed(&cluster);
     assert_eq!(consumed(cluster.crash("web")), before);
-    cluster.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    cluster.apply(Command::MarkAgentGone(MarkAgentGone::of(agent)));
     assert_eq!(consumed(&cluster), before);
 
     // Operators see that quota, and cannot set a lower limit by mistake.

@@ -90,8 +90,8 @@ fn rule_4_volumes_and_limits_without_a_spare_agent_force_stop_first() {
     let limit = |service| pb::Service { max_replicas_per_node: 1, ..service };
     let first_step = |agents, edit: &dyn Fn(pb::Service) -> pb::Service| {
         let mut cluster = Cluster::new(agents);
-        cluster.deploy(&[edit(web("v1"))]).run(60);
-        let log = cluster.deploy(&[edit(web("v2"))]).run(60);
+        cluster.deploy(&[sharing(edit(web("v1")))]).run(60);
+        let log = cluster.deploy(&[sharing(edit(web("v2")))]).run(60);
         assert_eq!(cluster.programs("web"), ["v2"; 3]);
         log[0].clone()
     };

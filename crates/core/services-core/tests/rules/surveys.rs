@@ -41,7 +41,7 @@ fn rule_12_the_first_use_of_a_host_path_waits_for_an_agent_that_could_not_look()
         assert_eq!(cluster.clone().assign(PATH, 0).run(60), ["0 +db.1 v1"]);
 
         let mut given_up = cluster.clone();
-        given_up.apply(Command::MarkAgentGone(MarkAgentGone { agent: cluster.agents[1].clone() }));
+        given_up.apply(Command::MarkAgentGone(MarkAgentGone::of(cluster.agents[1].clone())));
         assert_eq!(given_up.run(60), ["0 +db.1 v1"]);
 
         cluster.simulation.survey.silent.clear();

@@ -7,9 +7,10 @@
 //!
 //! The instances of stacks get no kill. Their scheduler moves them, and kills the rest at the deadline.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
+use mesarch_fault_injection::{Fault, on};
 use mesarch_proto::{
     fields,
     mesos::v1::{DurationInfo, KillPolicy},
@@ -92,7 +93,7 @@ impl ApplyContext<'_> {
             return Ok(Outcome::Done);
         }
         self.any_agent(&c.agent)?;
-        self.mark_gone(&c.agent);
+        self.mark_gone(&c.agent, &c.allow);
         Ok(Outcome::Done)
     }
 
@@ -209,7 +210,7 @@ impl ApplyContext<'_> {
                 continue;
             }
             match agent.administration.drain {
-                Some(drain) if drain.mark_gone => self.mark_gone(&id),
+                Some(drain) if drain.mark_gone => self.mark_gone(&id, &BTreeSet::new()),
                 _ => self.end_drain(&id),
             }
         }
@@ -222,8 +223,11 @@ impl ApplyContext<'_> {
         self.change(Change::Agent(id.clone()));
     }
 
-    /// Removes an agent permanently, and reports its tasks as gone.
-    fn mark_gone(&mut self, id: &AgentId) {
+    /// Removes an agent permanently, and reports its tasks as gone. The shared data of its single writers
+    /// stays blocked, unless `allow` names it.
+    fn mark_gone(&mut self, id: &AgentId, allow: &BTreeSet<String>) {
+        self.abandon_writers(id, allow);
+
         let was_present = self.state.agents.contains_key(id);
         // The frameworks of an unreachable agent already know that it was lost. Its tasks are stored in its
         // record.
@@ -258,6 +262,11 @@ impl ApplyContext<'_> {
     /// volumes.
     pub(crate) fn remove_agent(&mut self, id: &AgentId, message: &str) {
         for key in self.task_ids_on(id) {
+            // A writer of data is only unreachable until the agent reports its end.
+            let task = self.state.tasks.get(&key);
+            if task.is_some_and(|task| self.state.needs_report_of_end(task)) && !on(Fault::ForgetWriter) {
+                continue;
+            }
             let lost = GeneratedStatus::new(TaskState::Lost, Reason::AgentRemoved, message);
             self.end_with_agent(&key, lost);
         }

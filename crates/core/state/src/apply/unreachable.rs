@@ -146,6 +146,7 @@ impl ApplyContext<'_> {
             let Some((_, oldest)) = self.state.unreachable_by_age.get_min().cloned() else {
                 return;
             };
+            self.abandon_writers(&oldest, &Default::default());
             for (_, task) in self.reinstate_agent(&oldest) {
                 self.add_to_history(task);
             }

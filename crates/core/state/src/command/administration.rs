@@ -1,6 +1,8 @@
 //! Operator commands for agents and for the machines that they run on.
 
-use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, OfferId, Unavailability};
+use std::collections::BTreeSet;
+
+use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, OfferId, Unavailability, cbor};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -46,6 +48,17 @@ pub struct MarkAgentGone {
     /// The agent that is gone.
     #[n(0)]
     pub agent: AgentId,
+    /// The shared data that does not wait for the end of its writer on this agent, as `data:NAME`.
+    #[cbor(n(1), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub allow: BTreeSet<String>,
+}
+
+impl MarkAgentGone {
+    /// The removal of an agent that frees no data.
+    pub fn of(agent: AgentId) -> Self {
+        Self { agent, allow: BTreeSet::new() }
+    }
 }
 
 /// See [`Command::SetSchedule`](super::Command::SetSchedule). Replaces the whole previous schedule.

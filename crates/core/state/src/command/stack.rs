@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::TaskInfo;
 use mesarch_types::{
-    AgentId, Demand, Epoch, FrameworkId, OfferId, Resources, TaskId, WallMillis, cbor, data::VolumeId,
+    AgentId, Demand, Epoch, FrameworkId, LaunchId, OfferId, Resources, TaskId, WallMillis, cbor,
+    data::VolumeId,
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
@@ -119,6 +120,21 @@ pub struct EndShutdownDelays {
     /// The instances, each with the name of its stack.
     #[n(1)]
     pub instances: Vec<(String, TaskId)>,
+}
+
+/// See [`Command::ReportShutdown`](super::Command::ReportShutdown).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct ReportShutdown {
+    /// The agent, which is gone or unreachable.
+    #[n(0)]
+    pub agent: AgentId,
+    /// Proves that the report comes from this agent.
+    #[cbor(n(1), with = "cbor")]
+    #[serde(skip)]
+    pub nonce: [u8; 16],
+    /// The newest launch that the agent had received. A late report says nothing about later ones.
+    #[n(2)]
+    pub newest: LaunchId,
 }
 
 impl StackChange {

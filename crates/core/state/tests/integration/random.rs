@@ -253,6 +253,7 @@ fn kind(command: &Command) -> &'static str {
         Command::StepStack(_) => "StepStack",
         Command::ForgetVolume(_) => "ForgetVolume",
         Command::EndShutdownDelays(_) => "EndShutdownDelays",
+        Command::ReportShutdown(_) => "ReportShutdown",
     }
 }
 

@@ -474,11 +474,18 @@ impl Agent {
                 tokio::time::timeout(ANNOUNCE_WITHIN, request.then(|_| std::future::pending::<()>())).await;
         };
 
+        // The connector keeps following the leader during the report.
+        let leader = leader_channel.subscribe();
+        let run_and_report = async move {
+            let Err(end) = runner.run().await;
+            if let Some(report) = runner.shutdown_report() {
+                crate::link::shutdown_report::send(&leader, report).await;
+            }
+            end.into_result()
+        };
+
         let ended = tokio::select! {
-            ended = runner.run() => match ended {
-                Ok(never) => match never {},
-                Err(end) => end.into_result(),
-            },
+            ended = run_and_report => ended,
             refusal = connector.run(routes, leader_channel) => Err(refused(refusal)),
             () = serving.as_mut() => Err(RunError::Broken),
             () = shutdown => Ok(()),

@@ -14,6 +14,8 @@ use std::{collections::BTreeSet, fs, sync::Arc, time::Instant};
 use mesarch_agent_core::{self as core, Input, Output, Record, Run, RunPhase, Shutdown, ToMaster};
 use mesarch_containers::files::runs_meta;
 use mesarch_http_server::ByteBudget;
+use mesarch_mesos_api::link::encode_launch;
+use mesarch_proto::link::ReportShutdownRequest;
 use mesarch_proto::link::{FromAgent, from_agent};
 use mesarch_telemetry::names;
 use mesarch_types::AgentCondition;
@@ -144,7 +146,7 @@ pub(crate) enum LoopEnd {
 impl AgentLoop {
     /// Processes requests until an error occurs. Cancelling this future between two requests breaks no
     /// guarantee.
-    pub(crate) async fn run(mut self) -> Result<std::convert::Infallible, LoopEnd> {
+    pub(crate) async fn run(&mut self) -> Result<std::convert::Infallible, LoopEnd> {
         // An alert on a missing counter would not notice the first failure.
         for state in mesarch_types::TaskState::ALL.into_iter().filter(|state| state.is_terminal()) {
             metrics::counter!(names::AGENT_TASK_OUTCOMES, "state" => state.name()).increment(0);
@@ -197,6 +199,21 @@ impl AgentLoop {
                 return Err(LoopEnd::Retired);
             }
         }
+    }
+
+    /// Returns the report that all programs have ended, once the agent is shut down.
+    pub(crate) fn shutdown_report(&self) -> Option<ReportShutdownRequest> {
+        self.core.ended()?;
+        // A copy of the work directory knows nothing about the programs on the original machine.
+        if self.origin.has_moved() {
+            return None;
+        }
+
+        Some(ReportShutdownRequest {
+            agent: self.core.id()?.to_string(),
+            nonce: self.encoder.nonce.to_vec().into(),
+            newest: Some(encode_launch(self.core.durable().newest)),
+        })
     }
 
     /// Waits until the leader closes the link, which it does when it has removed this agent.

@@ -377,7 +377,8 @@ async fn an_agent_is_stuck_while_its_disk_does_not_answer() {
     driven.hear(1, MasterMessage::Attached("S1".into()));
     let disk = driven.runner.checkpoint.as_mut().unwrap().hang();
     let progress = driven.runner.progress.clone();
-    let running = tokio::spawn(driven.runner.run());
+    let mut runner = driven.runner;
+    let running = tokio::spawn(async move { runner.run().await });
     while !progress.pass_time() {
         tokio::task::yield_now().await;
     }

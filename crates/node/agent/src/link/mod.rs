@@ -11,5 +11,6 @@ mod oom_kills;
 pub(crate) mod routes;
 mod session;
 mod shorten;
+pub(crate) mod shutdown_report;
 mod volume_requests;
 mod wire;

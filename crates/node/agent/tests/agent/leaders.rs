@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mesarch_proto::{
-    link::{from_agent, to_agent},
+    link::{Shutdown, from_agent, to_agent},
     mesos::v1::TaskState::*,
 };
 
@@ -12,8 +12,8 @@ use tonic::Status;
 
 use crate::{
     cable::Cable,
-    master::{Master, status},
-    process::{Process, shell},
+    master::{AGENT, Master, status},
+    process::{Process, shell, until},
 };
 
 #[tokio::test]
@@ -34,6 +34,35 @@ async fn the_agent_attaches_to_a_new_leader_and_repeats_updates() {
     assert_eq!(again.status, starting.status);
     second.acknowledge(&again).await;
     assert_eq!(status(&second.update().await).state(), TaskRunning);
+}
+
+#[tokio::test]
+async fn a_gone_agent_reports_to_the_next_leader_when_its_tasks_have_ended() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = tempfile::tempdir().unwrap();
+    let [started, ended] = ["started", "ended"].map(|name| files.path().join(name));
+    let mut first = Master::leading(1).await;
+    let mut second = Master::start().await;
+    let mut agent = Process::start(dir.path(), &[&first, &second]).await;
+    first.attach().await;
+    let start = started.display();
+    let end = ended.display();
+    let program = format!("trap 'sleep 1; touch {end}; exit' TERM; touch {start}; sleep 1000 & wait");
+    first.run(&shell("t", &program), 7).await;
+    first.goes_through(&[TaskStarting, TaskRunning]).await;
+    until(|| started.exists().then_some(())).await;
+
+    first.send(to_agent::Kind::Shutdown(Shutdown { reason: "gone".into(), is_gone: true })).await;
+    // The agent must have the message before it leaves this leader.
+    first.send(to_agent::Kind::Ping(mesarch_proto::link::Ping { number: 1 })).await;
+    while !matches!(first.next().await, from_agent::Kind::Pong(_)) {}
+    first.follow(2);
+    second.lead(2);
+
+    let report = second.shutdown_report().await;
+    assert!(ended.exists());
+    assert_eq!((report.agent.as_str(), report.newest.unwrap().index), (AGENT, 7));
+    assert!(agent.end().await.is_err());
 }
 
 #[tokio::test]

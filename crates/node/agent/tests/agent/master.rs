@@ -8,8 +8,8 @@ use mesarch_proto::{
     instructions::Instructions,
     link::{
         Acknowledged, Attached, CheckInReply, CheckInRequest, FromAgent, KillTask, LaunchId, LeaderChange,
-        ResourceVersion, Resources, RunTask, RunTaskGroup, SecretValue, TaskKey, ToAgent, Update,
-        WatchLeaderRequest,
+        ReportShutdownReply, ReportShutdownRequest, ResourceVersion, Resources, RunTask, RunTaskGroup,
+        SecretValue, TaskKey, ToAgent, Update, WatchLeaderRequest,
         agent_link_server::{self, AgentLink},
         from_agent, secret_value, to_agent,
     },
@@ -45,6 +45,7 @@ struct Opened {
 struct Service {
     change: watch::Receiver<LeaderChange>,
     opened: mpsc::Sender<Opened>,
+    reports: mpsc::Sender<ReportShutdownRequest>,
 }
 
 impl AgentLink for Service {
@@ -62,6 +63,17 @@ impl AgentLink for Service {
         Ok(Response::new(CheckInReply { next_ms: 60_000, ..CheckInReply::default() }))
     }
 
+    async fn report_shutdown(
+        &self,
+        request: Request<ReportShutdownRequest>,
+    ) -> Result<Response<ReportShutdownReply>, Status> {
+        if !self.change.borrow().here {
+            return Err(Status::failed_precondition("this master does not lead"));
+        }
+        self.reports.send(request.into_inner()).await.map_err(|_| Status::unavailable("the test is over"))?;
+        Ok(Response::new(ReportShutdownReply {}))
+    }
+
     async fn watch_leader(
         &self,
         _: Request<WatchLeaderRequest>,
@@ -75,6 +87,7 @@ pub(crate) struct Master {
     change: watch::Sender<LeaderChange>,
     links: mpsc::Receiver<Opened>,
     link: Option<Opened>,
+    reports: mpsc::Receiver<ReportShutdownRequest>,
     pub(crate) term: u64,
 }
 
@@ -85,10 +98,11 @@ impl Master {
         let address = listener.local_addr().unwrap();
         let (change, receiver) = watch::channel(LeaderChange::default());
         let (opened, links) = mpsc::channel(8);
-        let service = agent_link_server::server(Service { change: receiver, opened });
+        let (reported, reports) = mpsc::channel(8);
+        let service = agent_link_server::server(Service { change: receiver, opened, reports: reported });
         let server = tonic::transport::Server::builder().add_routes(routes(&[service]));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-        Self { address, change, links, link: None, term: 0 }
+        Self { address, change, links, link: None, reports, term: 0 }
     }
 
     pub(crate) async fn leading(term: u64) -> Self {
@@ -122,6 +136,10 @@ impl Master {
         self.link =
             Some(timeout(DEADLINE, self.links.recv()).await.expect("a link").expect("the server runs"));
         self.next().await
+    }
+
+    pub(crate) async fn shutdown_report(&mut self) -> ReportShutdownRequest {
+        timeout(DEADLINE, self.reports.recv()).await.expect("a report").expect("the server runs")
     }
 
     /// Accepts the next link.

@@ -3,7 +3,7 @@
 //! A new command does not compile without a row here. Its permission is in `security/authorization.rs`.
 
 use mesarch_consensus::ReserveUse;
-use mesarch_state::{Command, FEATURE_LEVEL_MIN, command::AuditSubject};
+use mesarch_state::{Command, FEATURE_LEVEL_MIN, LEVEL_2, command::AuditSubject};
 
 /// Requirements of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,6 +49,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         Command::ChangeStack(change) if change.change.revision().is_some() => {
             (FEATURE_LEVEL_MIN, ReserveUse::None)
         }
+        Command::ReportShutdown(_) => (LEVEL_2, ReserveUse::All),
         // Stacks stop instances also on full disks. They launch nothing then, because they get no offers.
         Command::StepStack(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::RegisterAgent(_)

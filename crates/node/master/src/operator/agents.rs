@@ -3,6 +3,7 @@
 use mesarch_state::{
     Command,
     command::{DeactivateAgent, DrainAgent, MarkAgentGone, ReactivateAgent},
+    model::stack::AbandonedWriter,
     outcome::OperatorError,
 };
 use mesarch_types::AgentId;
@@ -26,8 +27,14 @@ impl Operator<'_> {
     }
 
     /// Marks an agent as gone forever, with all its tasks. An unknown agent is not found, as in Mesos.
-    pub(crate) async fn mark_agent_gone(&self, agent: AgentId) -> Result<(), ApiError> {
-        match self.commit(Command::MarkAgentGone(MarkAgentGone { agent })).await {
+    /// `allow` names the shared data that does not wait for the end of its writer there.
+    pub(crate) async fn mark_agent_gone(&self, agent: AgentId, allow: &[String]) -> Result<(), ApiError> {
+        // Only the names that free data reach the log. There are none before feature level 2.
+        let writers = self.server.newest().state.writers_on(&agent, self.server.clock.now());
+        let names = writers.iter().map(AbandonedWriter::consent_name);
+        let allow = names.filter(|name| allow.contains(name)).collect();
+
+        match self.commit(Command::MarkAgentGone(MarkAgentGone { agent, allow })).await {
             Err(error @ ApiError::FailedPrecondition(OperatorError::UnknownAgent(_))) => {
                 Err(ApiError::NotFound(error.to_string()))
             }

@@ -182,7 +182,7 @@ async fn change(operator: &Operator<'_>, call: Box<Call>, kind: Type) -> Result<
         }
         Type::MarkAgentGone => {
             let agent = required(call.mark_agent_gone, "mark_agent_gone")?.agent_id;
-            operator.mark_agent_gone(agent.value.into()).await?;
+            operator.mark_agent_gone(agent.value.into(), &[]).await?;
         }
         Type::UpdateMaintenanceSchedule => {
             let schedule =

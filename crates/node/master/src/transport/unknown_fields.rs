@@ -22,6 +22,7 @@ pub(super) const PLAN_REQUEST: &str = "mesarch.v1.stack.PlanRequest";
 pub(super) const REMOVE_VOLUME_REQUEST: &str = "mesarch.v1.stack.RemoveVolumeRequest";
 pub(super) const KILL_TASKS_REQUEST: &str = "mesarch.v1.cluster.KillTasksRequest";
 pub(super) const DRAIN_AGENT_REQUEST: &str = "mesarch.v1.cluster.DrainAgentRequest";
+pub(super) const MARK_AGENT_GONE_REQUEST: &str = "mesarch.v1.cluster.MarkAgentGoneRequest";
 pub(super) const REMOVE_FRAMEWORK_REQUEST: &str = "mesarch.v1.cluster.RemoveFrameworkRequest";
 
 /// Maximum depth of nested messages, as in prost.

@@ -8,10 +8,11 @@ use mesarch_client::operator::Operator;
 use mesarch_client::v1::AgentId;
 use mesarch_client::v1::master::{Call, call, call::Type};
 use mesarch_proto::cluster::{
-    Agent, DrainAgentRequest, ErrorCode, Kind, ListRequest, NameRequest, Objects, agent::State,
+    Agent, BlockedData, DrainAgentRequest, ErrorCode, Kind, ListRequest, MarkAgentGoneRequest, NameRequest,
+    Objects, agent::State,
 };
 use mesarch_proto::security::ListAuditRequest;
-use mesarch_types::text::first_few;
+use mesarch_types::text::{first_few, shell_word};
 use tokio::time::sleep;
 
 use crate::admin_request::{Target, ask_security, call_operator, empty_call};
@@ -34,6 +35,7 @@ Examples:
   mesarch deactivate node7               no new tasks; the running ones stay
   mesarch reactivate node7               back to work
   mesarch gone 1-S204                    the machine is lost for good
+  mesarch gone node7 --allow data:shop_db   it is also off, so its database may start elsewhere
 
 Services of stacks move first: an instance stops when its replacement is ready. Jobs and `mesarch run --detach` may finish
 until the deadline. All other tasks are killed, and most frameworks start them again elsewhere.
@@ -85,6 +87,10 @@ pub struct DrainArguments {
 pub struct GoneArguments {
     #[command(flatten)]
     selection: AgentArguments,
+    /// Let a successor write this shared data at once. Its writer on the agent must be off, or they destroy
+    /// the data; may be repeated
+    #[arg(long, value_name = "data:NAME")]
+    allow: Vec<String>,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -173,20 +179,98 @@ pub(crate) fn reactivate(arguments: &AgentArguments) -> Result<ExitCode> {
 }
 
 pub(crate) fn gone(arguments: &GoneArguments) -> Result<ExitCode> {
-    with_agent(&arguments.selection, Some("mark_agent_gone"), async |target, agent, agent_id| {
-        let label = agent_label(agent);
-        let condition = agent.state();
-        let tasks = agent.tasks;
-        let consequence = format!(
-            "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks}){}",
-            lost_data(agent)
-        );
-        arguments.confirmation.ask(target, &consequence)?;
+    let mut was_present = false;
+    let status = with_agent(
+        &arguments.selection,
+        Some("mark_agent_gone"),
+        async |target, agent, agent_id| {
+            was_present = true;
+            let (freed, blocked) = split_blocked_data(agent, &arguments.allow)?;
+            let label = agent_label(agent);
+            let condition = agent.state();
+            let tasks = agent.tasks;
+            let consequence = format!(
+                "removes the {condition} agent {label} for good, with its persistent volumes and all tasks (you see {tasks}){}{}",
+                lost_data(agent),
+                freed_data(&freed)
+            );
+            arguments.confirmation.ask(target, &consequence)?;
 
-        let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
-        call_operator(target, Call { mark_agent_gone, ..empty_call(Type::MarkAgentGone) }).await?;
-        Ok("is gone".to_owned())
-    })
+            if freed.is_empty() {
+                // Masters of version 0.1 have only this call.
+                let mark_agent_gone = Some(call::MarkAgentGone { agent_id });
+                call_operator(target, Call { mark_agent_gone, ..empty_call(Type::MarkAgentGone) }).await?;
+            } else {
+                let request =
+                    MarkAgentGoneRequest { agent: agent.id.clone(), allow: arguments.allow.clone() };
+                target.operator()?.mark_agent_gone(&request).await?;
+            }
+            Ok(format!("is gone{}", blocked_data(agent, &blocked)))
+        },
+    )?;
+
+    if !was_present && !arguments.allow.is_empty() {
+        bail!(
+            "--allow has freed nothing, because the agent was gone already; if the data is still blocked, \
+             `mesarch status` shows the command that frees it"
+        );
+    }
+    Ok(status)
+}
+
+fn consent_name(data: &BlockedData) -> String {
+    format!("data:{}", data.volume)
+}
+
+/// Divides the shared data with a single writer on an agent into that which `allow` names, and the rest.
+fn split_blocked_data<'a>(
+    agent: &'a Agent,
+    allow: &[String],
+) -> Result<(Vec<&'a BlockedData>, Vec<&'a BlockedData>)> {
+    let names: Vec<_> = agent.blocked_data.iter().map(consent_name).collect();
+    if let Some(unknown) = allow.iter().find(|name| !names.contains(name)) {
+        let possible = if names.is_empty() { "none".to_owned() } else { first_few(&names) };
+        return Err(usage(format!(
+            "--allow {unknown:?} names no shared data with a single writer on {}, which has {possible}",
+            agent_label(agent)
+        )));
+    }
+
+    Ok(agent.blocked_data.iter().partition(|data| allow.contains(&consent_name(data))))
+}
+
+/// Continues the question about a removal with the shared data that gets a new writer at once.
+fn freed_data(freed: &[&BlockedData]) -> String {
+    if freed.is_empty() {
+        return String::new();
+    }
+    let volumes = first_few(freed.iter().map(|data| &data.volume));
+    format!(
+        "; a successor writes {volumes} at once, which destroys a database if the old instance still runs"
+    )
+}
+
+/// Continues the result of a removal with the shared data that waits, and the commands that free it.
+fn blocked_data(agent: &Agent, blocked: &[&BlockedData]) -> String {
+    if blocked.is_empty() {
+        return String::new();
+    }
+
+    let host = printable(&agent.hostname);
+    let mut text = format!(
+        ", but instances there may still write shared data. Their successors wait until the agent has stopped them.\n\
+         If the agent does not run, make sure that {host} is off, and then free the data (for a removed stack, \
+         after its next deploy):"
+    );
+    for data in blocked {
+        let name = shell_word(&consent_name(data)).to_string();
+        text.push_str(&format!(
+            "\n  mesarch stack resume {} --allow {}",
+            printable(&data.stack),
+            printable(&name)
+        ));
+    }
+    text
 }
 
 /// Continues the question about a removal with the volumes of stacks on the agent.

@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures::{StreamExt, stream::FuturesUnordered};
 use mesarch_proto::cluster::{
     DrainAgentRequest, ErrorCode, Events, EventsRequest, Freshness, KillTasksRequest, ListRequest,
-    NameRequest, Names, Objects, Queue, QueueRequest, RemoveFrameworkRequest, RevisionRequest, RevisionText,
-    RunQuery, RunReport, Source, StackPlan, Summary, SummaryRequest, VolumeCopies,
-    cluster_client::ClusterClient,
+    MarkAgentGoneRequest, NameRequest, Names, Objects, Queue, QueueRequest, RemoveFrameworkRequest,
+    RevisionRequest, RevisionText, RunQuery, RunReport, Source, StackPlan, Summary, SummaryRequest,
+    VolumeCopies, cluster_client::ClusterClient,
 };
 use mesarch_proto::stack::{
     ChangeReply, ChangeRequest, ListVolumesRequest, PlanRequest, RemoveVolumeReply, RemoveVolumeRequest,
@@ -171,6 +171,12 @@ impl Operator {
         // A repetition would fail if the first request has already removed the agent.
         let delivery = if request.mark_gone { Delivery::AtMostOnce } else { Delivery::Repeatable };
         self.ask_leader(delivery, drain).await.map(drop)
+    }
+
+    /// Removes an agent for good. Returns when the removal is committed.
+    pub async fn mark_agent_gone(&self, request: &MarkAgentGoneRequest) -> Result<(), OperatorError> {
+        let remove = async |channel| Client::new(channel).mark_agent_gone(request.clone()).await;
+        self.ask_leader(Delivery::Repeatable, remove).await.map(drop)
     }
 
     /// Changes a stack at most once, also if the leader changes. Returns when the change is committed.

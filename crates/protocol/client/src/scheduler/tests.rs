@@ -464,6 +464,13 @@ impl AgentLink for Teller {
         Err(tonic::Status::unimplemented("it only tells who leads"))
     }
 
+    async fn report_shutdown(
+        &self,
+        _: tonic::Request<link::ReportShutdownRequest>,
+    ) -> Result<tonic::Response<link::ReportShutdownReply>, tonic::Status> {
+        Err(tonic::Status::unimplemented("it only tells who leads"))
+    }
+
     async fn watch_leader(
         &self,
         _: tonic::Request<link::WatchLeaderRequest>,

@@ -107,6 +107,7 @@ const CASES: &str = "
     x-mesarch.gang: true in x-mesarch: { schedule: s, @ } => gang: true
     x-mesarch.max_concurrent: 7 in x-mesarch: { schedule: s, @ } => max_concurrent: 7
     x-mesarch.overlap: allow in x-mesarch: { schedule: s, @ } => overlap: Allow
+    x-mesarch.replicas_share_data: true => replicas_share_data: true
     x-mesarch.replace_after: 7s => replace_after_ms: 7000
     x-mesarch.replace_unhealthy_after: 7s => replace_unhealthy_after_ms: 7000
     x-mesarch.retry_unreachable: false in x-mesarch: { schedule: s, @ } => retry_unreachable: false

@@ -41,6 +41,7 @@ impl Draft<'_> {
         }
 
         self.set("x-mesarch.ephemeral", take(&mut service.is_ephemeral).then_some(true));
+        self.set("x-mesarch.replicas_share_data", take(&mut service.replicas_share_data).then_some(true));
         self.update(service.update.take().unwrap_or_default());
         self.placement(service);
 

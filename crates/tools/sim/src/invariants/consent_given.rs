@@ -1,5 +1,6 @@
 //! Invariants of the rule of consent: unless a request has named the data, no instance starts without the
-//! data of its predecessor, or beside another writer.
+//! data of its predecessor, or beside a writer of another service. Two instances of one service write the
+//! same data only if its file declares that.
 //!
 //! The masters compare definitions when a request arrives. This check shares no code with them, and works
 //! from the other end: it compares the mounts of the processes on the machines, and searches the history of
@@ -30,6 +31,7 @@ type StackFile = BTreeMap<String, Definition>;
 #[derive(Clone, Debug)]
 struct Definition {
     replicas: u32,
+    replicas_share_data: bool,
     mounts: Mounts,
 }
 
@@ -54,7 +56,7 @@ pub(crate) struct Consents {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Logged {
     existing: BTreeSet<String>,
-    /// The data that may have several writers.
+    /// The data that several services may write.
     shared: BTreeSet<String>,
     /// The instances that the masters have launched, or have chosen to replace.
     instances: BTreeSet<TaskId>,
@@ -77,7 +79,9 @@ struct Launch {
     /// Number of earlier edits.
     edits: usize,
     mounts: Mounts,
-    /// The data that could have several writers at the launch.
+    /// True if the file of the instance lets replicas share data.
+    replicas_share_data: bool,
+    /// The data that several services could write at the launch.
     shared: BTreeSet<String>,
     /// [`Logged::reported`] at the launch.
     reported: BTreeSet<TaskId>,
@@ -99,9 +103,18 @@ fn target_of(stack: &Stack) -> StackFile {
     let definitions = staying.filter_map(|(name, service)| {
         let spec = stack.spec(name, service.next.or(service.revision)?)?;
         let mounts = Program::of(&spec.template.task)?.mounts;
-        Some((name.clone(), Definition { replicas: service.replicas, mounts }))
+        Some((
+            name.clone(),
+            Definition { replicas: service.replicas, replicas_share_data: spec.replicas_share_data, mounts },
+        ))
     });
     definitions.collect()
+}
+
+fn declares_sharing(stack: &Stack, task: &TaskId) -> bool {
+    let spec =
+        stack.instance(task).and_then(|(name, instance)| stack.effective_spec(name, instance.revision));
+    spec.is_some_and(|spec| spec.replicas_share_data)
 }
 
 fn tasks_of<'a>(state: &'a State, stack: &str) -> impl Iterator<Item = &'a Task> + use<'a> {
@@ -109,8 +122,7 @@ fn tasks_of<'a>(state: &'a State, stack: &str) -> impl Iterator<Item = &'a Task>
 }
 
 fn has_several_writers(file: &StackFile, volume: &str) -> bool {
-    let writers = file.values().filter(|definition| writes(&definition.mounts, volume));
-    writers.map(|definition| definition.replicas).sum::<u32>() > 1
+    file.values().filter(|definition| writes(&definition.mounts, volume)).count() > 1
 }
 
 fn has_source_at(mounts: &Mounts, path: &str, mount: &Mount) -> bool {
@@ -234,6 +246,7 @@ impl Consents {
                     position: self.launches.len(),
                     edits: self.history.len(),
                     mounts: Program::of(&task.spec.info).expect("an instance has a command").mounts,
+                    replicas_share_data: declares_sharing(stack, id),
                     shared: self.logged.shared.clone(),
                     reported: self.logged.reported.clone(),
                 };
@@ -332,17 +345,35 @@ impl Consents {
             (task, volume, creator),
         )?;
 
-        // Instances may start in another order than that of their launches.
-        let newest = writers
-            .iter()
-            .filter_map(|writer| self.launches.get(writer))
-            .max_by_key(|launch| launch.position);
-        let may_share = newest.is_some_and(|launch| launch.shared.contains(volume));
-        require(
-            writers.len() == 1 || may_share,
-            "data gets a second writer only with consent",
-            (task, volume, writers),
-        )
+        let others = writers.iter().filter(|other| *other != task && self.launches.contains_key(*other));
+        for other in others {
+            // Instances may start in another order than that of their launches.
+            let mut pair = [task, other];
+            pair.sort_by_key(|task| self.launches[*task].position);
+            let [older, newer] = pair;
+
+            if SlotName::of_instance(older).service == SlotName::of_instance(newer).service {
+                let may_share = self.has_declared_sharing(older) || self.has_declared_sharing(newer);
+                require(may_share, "replicas share data only if their file says so", (volume, pair))?;
+            } else {
+                // Nothing waits for the end of a replica that shares data.
+                let launch = &self.launches[newer];
+                let is_wanted =
+                    self.history[..launch.edits].last().is_some_and(|edit| edit.wants_writer(older, volume));
+                let may_share =
+                    launch.shared.contains(volume) || (!is_wanted && self.has_declared_sharing(older));
+                require(may_share, "data gets a second writer only with consent", (volume, pair))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if the file of an instance, or a later one, lets the replicas of its service share data.
+    fn has_declared_sharing(&self, task: &TaskId) -> bool {
+        let launch = &self.launches[task];
+        let service = SlotName::of_instance(task).service;
+        let mut later = self.history[launch.edits..].iter().filter_map(|edit| edit.target.get(service));
+        launch.replicas_share_data || later.any(|definition| definition.replicas_share_data)
     }
 }
 

@@ -12,7 +12,7 @@ use mesarch_state::{
     command::{ChangeStack, InstanceLaunch, ServiceAction, StackChange, StepStack},
     model::{
         Task,
-        stack::{ServiceSpec, Stack, StopReason},
+        stack::{Phase, ServiceSpec, Stack, StopReason},
     },
 };
 use mesarch_types::{CommandStamp, Millis, TaskId, TaskState};
@@ -136,7 +136,11 @@ impl StackRules {
 
         for (service, action) in &step.actions {
             let view = ServiceView::of(state, stack, service).filter(|_| is_checked);
+            // A rollback that would put data at risk becomes a pause.
+            let has_failed =
+                stack.services.get(service).is_some_and(|own| own.rollout.phase == Phase::Failed);
             match (action, view) {
+                (ServiceAction::RollBack(_), _) if has_failed => {}
                 (ServiceAction::RollBack(_) | ServiceAction::CancelRollout(_), Some(view)) => {
                     self.check_rollback(&view, &stack.name, service)?;
                 }

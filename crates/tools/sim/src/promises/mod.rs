@@ -51,8 +51,6 @@ pub const SET_ASIDE: &[&str] = &[
     slots::HUNG_FRAMEWORKS_DELAY_LITTLE,
     slots::OFFERS_LEAVE_HEADROOM,
     status::GOOD_MOMENT_HIDES_NOTHING,
-    status::PREDECESSOR_EXISTS,
-    invariants::ONE_WRITER_AFTER_REMOVAL,
     world::INDEX_MATCHES_AFTER_RESTORE,
 ];
 

@@ -150,7 +150,9 @@ fn check_end_of_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines
     };
 
     let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
-    if !tasks.is_empty() && agent.tasks().all(must_stop) {
+    // An overloaded leader drops the updates that report the ends.
+    let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
+    if !tasks.is_empty() && agent.tasks().all(must_stop) && !is_overloaded {
         deadlines.expect(DRAIN_PROCEEDS, STEP_SECONDS, &agent.record.spec.hostname, tasks);
     }
 }

@@ -61,7 +61,8 @@ pub(super) fn is_empty(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
 /// Returns true for a wait that has nothing to do with room. `status.rs` checks most of them.
 pub(super) fn is_stated_delay(reason: Option<WaitReason>) -> bool {
     use WaitReason::{
-        Consent, Predecessor, RestartDelay, Stalls, Survey, Unreachable, VolumeCopies, VolumeMissing,
+        AbandonedWriter, Consent, Predecessor, RestartDelay, SingleWriter, Stalls, Survey, Unreachable,
+        VolumeCopies, VolumeMissing,
     };
     matches!(
         reason,
@@ -74,6 +75,8 @@ pub(super) fn is_stated_delay(reason: Option<WaitReason>) -> bool {
                 | Consent
                 | VolumeCopies
                 | VolumeMissing
+                | AbandonedWriter
+                | SingleWriter
         )
     )
 }
@@ -95,7 +98,13 @@ fn is_due(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
         snapshot.state.task(&slot.stack.framework, id).is_none_or(|task| task.state.is_terminal())
     });
 
+    // Instances that return with their agent count for the N + P of their service, until they stop.
+    let instances_max = slot.service.slots.len() + slot.spec.update.parallelism as usize;
+    let instances = slot.service.instances.values().filter(|instance| instance.is_reachable).count();
+    let awaits_surplus = slot.wait() == Some(WaitReason::OtherSlots) && instances >= instances_max;
+
     !is_stated_delay(slot.wait())
+        && !awaits_surplus
         && !awaits_other_slot
         && !awaits_update
         && !awaits_agent
@@ -135,6 +144,8 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
 
     let promise = match obstacle_in_offers(snapshot, team, cpus, &all_holds) {
         Some(HUNG_FRAMEWORKS_DELAY_LITTLE) => Some(HUNG_FRAMEWORKS_DELAY_LITTLE),
+        // A sibling that waits too is no evidence while offers explain both waits.
+        Some(in_offers) if obstacle == Some(SLOT_IGNORES_SIBLINGS) => Some(in_offers),
         in_offers => obstacle.or(in_offers),
     };
     deadlines.expect(promise.unwrap_or(SLOT_STARTS), START_AFTER_OFFERS_SECONDS, slot.name, ());

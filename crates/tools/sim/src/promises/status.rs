@@ -170,6 +170,7 @@ fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         WaitReason::Predecessor if !may_have_predecessor(snapshot, slot) => {
             return deadlines.expect(PREDECESSOR_EXISTS, OUTDATED_SECONDS, subject, since);
         }
+        WaitReason::AbandonedWriter => snapshot.world.hosts.iter().all(|host| host.removed_at.is_none()),
         WaitReason::Unreachable | WaitReason::Survey => snapshot.all_agents_work(),
         WaitReason::NoAgent | WaitReason::Constraints => candidates.next().is_some(),
         WaitReason::Volume => {
@@ -214,13 +215,20 @@ fn is_free_to_take_room(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
 
 /// Returns true if the masters cannot know that all earlier instances of a slot have ended.
 fn may_have_predecessor(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
-    let has_unreported_end =
-        slot.record.last_end.as_ref().is_some_and(|end| snapshot.agent(&end.agent).is_none());
     // Another service of the stack may have written the same data.
     let mut instances = snapshot.world.hosts.iter().flat_map(Host::instances);
     let has_process = instances.any(|(task, program)| {
         let name = SlotName::of_instance(task);
         name.stack == slot.name.stack && (name.service == slot.name.service || !program.mounts.is_empty())
     });
-    has_unreported_end || has_process || !slot.service.instances.is_empty()
+    // The masters cannot know the end of a task whose agent does not answer.
+    let framework = &slot.stack.framework;
+    let unreachable = snapshot.state.unreachable_agents().flat_map(|away| away.tasks.values());
+    let unreachable = unreachable.map(|task| &**task).filter(|task| task.framework == *framework);
+    let present = snapshot.state.tasks_of(framework).filter(|task| !task.state.is_terminal());
+    let has_unreported_end = present.chain(unreachable).any(|task| {
+        let has_mounts = Program::of(&task.spec.info).is_some_and(|program| !program.mounts.is_empty());
+        has_mounts && snapshot.agent(&task.agent).is_none_or(|agent| !agent.works)
+    });
+    has_process || has_unreported_end || !slot.service.instances.is_empty()
 }

@@ -54,7 +54,7 @@ impl User {
         };
         if self.is_careless {
             let mounts = Mounts::from([(rng.pick(&PATHS).to_owned(), self.random_mount(rng))]);
-            return Service { cpus: 0.1, mounts, ..plain };
+            return Service { cpus: 0.1, mounts, replicas_share_data: rng.chance(20), ..plain };
         }
 
         let data = |source| Mounts::from([(DATA_PATH.to_owned(), Mount { source, is_writable: true })]);
@@ -161,7 +161,10 @@ impl User {
             60..68 => {
                 service.mounts.entry(path).and_modify(|mount| mount.is_writable = !mount.is_writable);
             }
-            68..80 => service.replicas = rng.pick(&[1, 1, 2]),
+            68..80 => {
+                service.replicas = rng.pick(&[1, 1, 2]);
+                service.replicas_share_data = rng.chance(if service.replicas > 1 { 60 } else { 20 });
+            }
             80..88 if !self.file.is_empty() => return,
             _ => service.name = rng.pick(&SERVICES),
         }

@@ -79,6 +79,9 @@ pub struct Service {
     /// The volumes, by their path in the container.
     #[serde(skip_serializing_if = "is_default")]
     pub mounts: Mounts,
+    /// True if the file declares that the replicas may write the same data.
+    #[serde(skip_serializing_if = "is_default")]
+    pub replicas_share_data: bool,
 }
 
 fn one() -> u32 {
@@ -159,6 +162,7 @@ impl Service {
             replace_unhealthy_after_ms: Some(1000),
             restart_delay_ms: self.restart_delay_seconds.map(|seconds| seconds * 1000),
             backoff_max_ms: Some(4000),
+            replicas_share_data: self.replicas_share_data,
             shutdown_delay_ms: Some(if self.has_check { SHUTDOWN_DELAY.0 } else { 0 }),
             ..Default::default()
         }

@@ -43,6 +43,19 @@ fn a_second_writer_is_detected() {
 }
 
 #[test]
+fn a_successor_beside_a_writer_on_a_removed_agent_is_detected() {
+    for scenario in ["two_writers_after_gone", "two_writers_after_maintenance"] {
+        let check = "the writer on a removed agent ends before its successor starts";
+        assert_detected_in(scenario, Fault::ForgetWriter, check);
+    }
+}
+
+#[test]
+fn undeclared_replicas_on_the_same_data_are_detected() {
+    assert_detected(Fault::IgnoreSingleWriter, "replicas share data only if their file says so");
+}
+
+#[test]
 fn changes_without_consent_are_detected() {
     let invariants =
         ["a service loses data only with consent", "data gets a second writer only with consent"];

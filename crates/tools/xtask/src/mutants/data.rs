@@ -57,6 +57,7 @@ pub(super) const TARGETS: &[Target] = &[
             "stale_steps::",
             "surveys::",
             "volumes::",
+            "writers::",
         ],
         functions: &[
             ("apply/stack/anonymous.rs", "settle_anonymous_volumes newest_unbound_copy"),
@@ -69,11 +70,20 @@ pub(super) const TARGETS: &[Target] = &[
                  confirm_volumes record_use unplan_volumes is_bound_by \
                  record_refusal",
             ),
-            ("model/stack/definition.rs", "is_always_stop_first"),
+            (
+                "apply/stack/writers.rs",
+                "check_replicas free_named_data replace_writers instances_ended_by writers_ended_by",
+            ),
+            ("model/stack/definition.rs", "is_always_stop_first written_data"),
             ("model/stack/history.rs", "volumes_left_by has_history has_used_without_record"),
             ("model/stack/migration.rs", "may_migrate record_migration supersedes fallback"),
             ("model/stack/removed.rs", "record_global_volumes"),
             ("model/stack/volume.rs", "admits"),
+            (
+                "model/stack/writers.rs",
+                "conflicts_with is_single_writer written_shared_data blocked_until data_of_single_writer \
+                 needs_report_of_end data_of_unknown_writer writers_on possible_writers_after_restore",
+            ),
         ],
         accepted: &[],
     },
@@ -94,6 +104,7 @@ pub(super) const TARGETS: &[Target] = &[
             "user_namespaces::",
             "surveys::",
             "volumes::",
+            "writers::",
         ],
         functions: &[
             ("agents/filter.rs", "agents_with_data"),
@@ -103,7 +114,7 @@ pub(super) const TARGETS: &[Target] = &[
                 "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
                  used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
                  may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound has_local_data \
-                 is_handed_over",
+                 is_handed_over is_surplus_writer",
             ),
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),

@@ -144,9 +144,11 @@ impl StackRow {
             !revision.has_failed && spec.is_some_and(|spec| spec.template.runs_like(working))
         });
         let number = way_back.map(|(number, _)| format!(" {number}")).unwrap_or_default();
+        let writes_data = service.spec.template.written_data().next().is_some();
+        let risk = if writes_data { ", which interrupts a migration of its data" } else { "" };
         Some(format!(
             "The service is down, and the update waits up to {} (`x-mesarch.deadline`); \
-             `mesarch stack rollback {}{number}` goes back at once",
+             `mesarch stack rollback {}{number}` goes back at once{risk}",
             duration(service.spec.update.deadline.0),
             self.stack.name
         ))

@@ -349,11 +349,14 @@ impl View {
             return is_crashing && age_ms(since) < policy.stable_after().0;
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
-            Unreachable | NoAgent | Constraints | Volume | Full | TeamShare | Stalls => true,
+            Unreachable | AbandonedWriter | NoAgent | Constraints | Volume | Full | TeamShare | Stalls => {
+                true
+            }
             VolumeMissing | VolumeCopies | VolumesApart | Consent | NoPermission | GangTooLarge => true,
             NoEngine | NoUserNamespace | EngineDown | EngineDiskFull => true,
             LimitPerAgent | Resources | Ports | Quota => !slot.is_updating || age_ms(since) > OFFER_WAIT_MS,
             Offer | Survey | RestartDelay => age_ms(since) > OFFER_WAIT_MS,
+            SingleWriter => service.record.next.is_none(),
             OtherSlots | Predecessor | Digest | Pull | Availability | DrainOrder => {
                 age_ms(since) > policy.deadline.0
             }

@@ -173,6 +173,10 @@ impl View {
                     _ if reports_full_disk(reason) => {
                         "Free disk space on the agent, and deploy the same file again".to_owned()
                     }
+                    _ if service.record.may_have_migrated => format!(
+                        "Read the service's log. If it is migrating its data, wait with `mesarch stack resume {stack}`; \
+                         a corrected file or `mesarch stack rollback {stack}` interrupts that"
+                    ),
                     Some(_) => format!(
                         "Remove the cause and deploy again, or return to the last good revision with `mesarch stack rollback {stack}`"
                     ),

@@ -219,13 +219,22 @@ impl PageContext {
     }
 
     fn ask_mark_gone(&self, row: &AgentRow) -> Question {
+        let mut consequences = vec![
+            self.affected_tasks(&[row], "will be reported as gone"),
+            html! { "Its reservations and volumes are forgotten" },
+        ];
+        for data in self.view.blocked_data_on(&row.agent.id) {
+            consequences.push(html! {
+                "The shared data " (data.volume) " stays blocked until the agent reports the end of its writer. \
+                 If the machine is off, free it with "
+                code { "mesarch stack resume " (data.stack) " --allow " (shell_word(&format!("data:{}", data.volume))) }
+            });
+        }
+
         Question {
             title: format!("Mark {} as gone?", row.agent.spec.hostname),
             explanation: "Do this only if the machine never returns. It cannot be undone: if the agent connects again, it must stop.",
-            consequences: vec![
-                self.affected_tasks(&[row], "will be reported as gone"),
-                html! { "Its reservations and volumes are forgotten" },
-            ],
+            consequences,
             button: "Mark gone",
             command: html! { "gone " (self.agent_argument(row)) },
             ..Question::default()

@@ -237,7 +237,7 @@ fn tasks_of_a_gone_agent_are_gone_and_the_agent_cannot_return() {
         let agent = world.agent(1);
         world.launch(&framework, &agent, &task_with_executor("t", "e"));
         let offer = world.offer(&framework, &agent, "cpus:1;mem:128");
-        let gone = Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() });
+        let gone = Command::MarkAgentGone(MarkAgentGone::of(agent.clone()));
         let applied = world.apply(gone.clone());
         assert_eq!(applied.outcome, Outcome::Done);
         assert!(applied.changes.contains(&Change::AgentRemoved(agent.clone())));
@@ -258,7 +258,7 @@ fn tasks_of_a_gone_agent_are_gone_and_the_agent_cannot_return() {
 fn an_unreachable_agent_can_be_declared_gone() {
     let (mut world, framework, agent) = scene();
     world.give_up(&agent);
-    world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
+    world.apply(Command::MarkAgentGone(MarkAgentGone::of(agent.clone())));
     let delivered_updates = world.delivered_updates(&framework);
     assert_eq!(delivered_updates.last(), Some(&("t".to_owned(), TaskState::GoneByOperator)));
     assert!(world.state.unreachable_agent(&agent).is_none());
@@ -270,7 +270,7 @@ fn an_unreachable_agent_can_be_declared_gone() {
 fn a_pending_terminal_status_is_sent_before_the_agent_is_gone() {
     let (mut world, framework, agent) = scene();
     world.record(&framework, "t", TaskState::Finished, 1);
-    world.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    world.apply(Command::MarkAgentGone(MarkAgentGone::of(agent)));
     assert_eq!(world.delivered_updates(&framework), [("t".to_owned(), TaskState::Finished)]);
 }
 
@@ -282,7 +282,7 @@ fn agent_commands_need_a_known_agent() {
         Command::DrainAgent(drain(&nope)),
         Command::DeactivateAgent(DeactivateAgent { agent: nope.clone() }),
         Command::ReactivateAgent(ReactivateAgent { agent: nope.clone() }),
-        Command::MarkAgentGone(MarkAgentGone { agent: nope.clone() }),
+        Command::MarkAgentGone(MarkAgentGone::of(nope.clone())),
     ];
     for command in commands {
         let unknown = Outcome::Denied(OperatorError::UnknownAgent(nope.clone()));
@@ -319,7 +319,7 @@ fn an_undecodable_status_is_kept_unchanged() {
 fn marking_an_expected_agent_gone_ends_its_tasks() {
     let (mut world, framework, agent) = scene();
     world.begin_term();
-    world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
+    world.apply(Command::MarkAgentGone(MarkAgentGone::of(agent.clone())));
     assert_eq!(world.delivered_updates(&framework), [("t".to_owned(), TaskState::GoneByOperator)]);
     assert!(world.state.agent(&agent).is_none());
     assert_eq!(world.attach(&agent, None).outcome, Outcome::Refused(CommandRejection::AgentGone));

@@ -445,6 +445,6 @@ fn a_lost_task_of_an_unreachable_agent_is_reported_again_only_if_it_runs() {
 fn a_lost_task_is_not_reported_again_when_its_agent_is_gone() {
     let (mut world, agent, framework) = task_of_unaware_framework(true);
     world.give_up(&agent);
-    world.apply(Command::MarkAgentGone(MarkAgentGone { agent }));
+    world.apply(Command::MarkAgentGone(MarkAgentGone::of(agent)));
     assert_eq!(world.delivered_updates(&framework), [("t".into(), TaskState::Lost)]);
 }

@@ -383,7 +383,7 @@ fn a_drain_waits_until_the_agent_has_stored_its_operations() {
 #[test]
 fn operations_on_a_gone_agent_are_reported_as_gone() {
     let (mut world, agent, framework) = reserved();
-    world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
+    world.apply(Command::MarkAgentGone(MarkAgentGone::of(agent.clone())));
     assert_eq!(news(&world, &framework), [("o".into(), OperationState::GoneByOperator)]);
     assert_eq!(world.state.operations().count(), 0);
 }

@@ -101,7 +101,7 @@ fn a_gone_agent_cannot_use_its_key_or_its_token_again() {
     let mut world = secured();
     secure(&mut world, join(Some("t"), 1, Some(1))).unwrap();
     let agent = world.agent(1);
-    world.apply(Command::MarkAgentGone(MarkAgentGone { agent: agent.clone() }));
+    world.apply(Command::MarkAgentGone(MarkAgentGone::of(agent.clone())));
     assert_eq!(world.state.security().agent_keys[&[1; 32]].revocation, Some(Revocation::Gone(agent)));
     assert_eq!(secure(&mut world, join(Some("t"), 1, Some(1))), Err(SecurityError::TokenUsed));
 }

@@ -69,6 +69,7 @@ impl ApplyContext<'_> {
         let mut run = 0;
         let may_need_consent = c.change.may_need_consent();
         let only_scales = matches!(c.change, StackChange::Scale(..));
+        let is_deploy = matches!(c.change, StackChange::Create { .. } | StackChange::Deploy(_));
         let may_grow = match &c.change {
             StackChange::Scale(..) | StackChange::Resume | StackChange::RunOnce(_) => true,
             StackChange::RunJob(request) => request.changes_task(),
@@ -80,7 +81,10 @@ impl ApplyContext<'_> {
             }
             StackChange::Restart(service, revision) => stack.restart(at, &service, revision)?,
             StackChange::Pause(pause) => stack.pause(at, pause),
-            StackChange::Resume => stack.resume(at),
+            StackChange::Resume => {
+                stack.resume(at);
+                self.free_named_data(&mut stack, &c.allow);
+            }
             StackChange::Remove => self.begin_removal(&mut stack),
             StackChange::Scale(service, replicas) => stack.scale(at, &service, replicas)?,
             StackChange::Stop(service) => stack.stop(at, &service)?,
@@ -106,6 +110,7 @@ impl ApplyContext<'_> {
             stack.check_no_start_beside_one_off(before)?;
         }
         if may_grow {
+            self.check_replicas(&stack, is_deploy)?;
             self.fit_into_limits(&mut stack)?;
         }
         if may_need_consent {

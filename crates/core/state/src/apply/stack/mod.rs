@@ -17,6 +17,7 @@ mod shutdown_delays;
 mod stalls;
 mod step;
 mod volumes;
+mod writers;
 
 use std::sync::Arc;
 
@@ -149,6 +150,7 @@ impl Stack {
             return;
         }
 
+        service.has_replicas_of_level_1 &= service.replicas > 1;
         service.slots.retain(|slot, _| slot.number <= service.replicas);
         if !service.is_stopped {
             service.add_replicas();

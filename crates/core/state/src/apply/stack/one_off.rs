@@ -51,11 +51,7 @@ impl Stack {
             let Some((old, new)) = before.services.get(name).zip(self.services.get(name)) else { continue };
 
             let starts = (old.is_stopped && !new.is_stopped) || (old.replicas == 0 && new.replicas > 0);
-            let template = &spec.template;
-            let writes = template
-                .volumes
-                .iter()
-                .any(|(source, usage)| *usage != VolumeUse::Ephemeral && template.writes(source));
+            let writes = spec.template.written_data().next().is_some();
             if starts && writes && end_of_one_off(record).is_none() {
                 let job = format!("{}/{job}", self.name);
                 return Err(StackError::CommandWritesData { service: name.to_owned(), job });
@@ -122,6 +118,7 @@ fn one_off_spec(spec: &ServiceSpec) -> Option<ServiceSpec> {
         update: spec.update,
         restart: spec.restart,
         job: Some(job),
+        replicas_share_data: spec.replicas_share_data,
         ..ServiceSpec::default()
     })
 }

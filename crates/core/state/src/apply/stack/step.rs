@@ -44,9 +44,9 @@ fn require(holds: bool, otherwise: &'static str) -> Result<(), CommandRejection>
 
 fn advice_after_migration(stack: &str) -> String {
     format!(
-        "the rollout is paused, because the new revision may have migrated its data; go on with `mesarch \
-         stack resume {stack}` or a corrected file, or start the old revision on that data with `mesarch \
-         stack rollback {stack}`"
+        "the rollout is paused, because the new revision may have migrated its data, or may still do so; \
+         `mesarch stack resume {stack}` waits for it. A corrected file interrupts it, and so does `mesarch stack \
+         rollback {stack}`, which starts the old revision on those files"
     )
 }
 
@@ -429,6 +429,10 @@ impl ApplyContext<'_> {
         let needs_slot_volume = keeps_anonymous_volumes && !spec.is_global;
         require(!needs_slot_volume || self.may_use_on(&stack.slot_volume(&name), &agent), ELSEWHERE)?;
         require(self.plan_volumes(stack, &spec, &agent), ELSEWHERE)?;
+        require(
+            self.replace_writers(stack, &name, revision),
+            "an abandoned instance may still write the data",
+        )?;
 
         let mut info = TaskInfo::decode(spec.template.task.clone()).map_err(|_| UNKNOWN)?;
         if let Some(request) = request {

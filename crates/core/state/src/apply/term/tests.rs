@@ -176,7 +176,7 @@ fn a_subscribed_framework_receives_all_updates_of_an_agent_with_many_tasks() {
     let link = Link { term: 1, serial: 2 };
     let stored = Default::default();
     let attach = AttachAgent { agent: agent.clone(), link, spec: None, inventory, stored, nonce: None };
-    for command in [Command::AttachAgent(attach), Command::MarkAgentGone(MarkAgentGone { agent })] {
+    for command in [Command::AttachAgent(attach), Command::MarkAgentGone(MarkAgentGone::of(agent))] {
         world.index += 1;
         world.state.apply(world.at(), command);
     }

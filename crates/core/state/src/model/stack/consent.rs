@@ -1,10 +1,12 @@
 //! The rule of consent: **a request must name the existing data that it takes from a service, leaves without
-//! a user, or gives a second writer.**
+//! a user, or lets a further service write.**
 //!
-//! The rule compares the *uses* of data in a stack before and after a change, so it knows nothing of deploys,
-//! rollbacks or scaling. A service counts with the definition that it has or is about to get, so a request
-//! names only what is new. The state machine applies the rule at the commit, because two changes that are
-//! harmless alone can add up to a second writer.
+//! The rule compares the *uses* of data in a stack before and after a change, so it knows nothing of deploys
+//! or rollbacks. A service counts with the definition that it has or is about to get, so a request names only
+//! what is new. The state machine applies the rule at the commit, because two changes that are harmless alone
+//! can add up to a second writer. The replicas of a service have their own rule, in `writers.rs`.
+
+mod level_1;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,10 +21,10 @@ use mesarch_types::{
 };
 
 use super::{
-    Location, Pause, Phase, RemovedStack, Service, ServiceSpec, SinceBackup, Stack, VolumeUse,
+    Location, RemovedStack, Service, ServiceSpec, SinceBackup, Stack, VolumeUse,
     removed::{FormerUse, MountPoints},
 };
-use crate::{machine::State, model::Task};
+use crate::{LEVEL_2, machine::State, model::Task};
 
 /// An effect of a change that its request must name.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +37,12 @@ pub struct Consent {
 
 impl Consent {
     pub(crate) fn for_data(id: &VolumeId, reason: &str) -> Self {
-        Self { name: format!("data:{id}"), reason: reason.to_owned() }
+        Self { name: Self::name_of_data(id), reason: reason.to_owned() }
+    }
+
+    /// The value of `--allow` that names a volume.
+    pub fn name_of_data(id: &VolumeId) -> String {
+        format!("data:{id}")
     }
 }
 
@@ -60,7 +67,7 @@ struct Use<'a> {
     is_writable: bool,
     /// Also true for a service that has completed, such as a script that prepares a volume.
     is_job: bool,
-    /// Number of instances that share the files. A stopped service counts, so that it can always start.
+    /// Number of instances that share the files.
     instances: u32,
 }
 
@@ -94,6 +101,11 @@ impl Use<'_> {
 
     fn is_writing_service(&self) -> bool {
         self.is_writable && !self.is_job
+    }
+
+    /// Returns true if the definition declares that the replicas of the service share their data.
+    fn is_shared_by_replicas(&self) -> bool {
+        self.stack.target_spec(self.service).is_some_and(|spec| spec.replicas_share_data)
     }
 
     /// Names the service for the users of `stack`.
@@ -130,30 +142,67 @@ impl<'a> Writers<'a> {
     }
 }
 
-/// The writers of the same files, ordered by risk. Jobs write only at times, so the job that prepares the
-/// volume of a database does not make a second server harmless.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Sharing {
-    None,
-    WithJobs,
-    AmongServices,
+/// The writers of the same files before and after the change of a stack.
+struct WritersOfFiles<'a> {
+    /// The writer whose id names the data in a consent.
+    named: &'a Use<'a>,
+    /// The writers in the stack before the change.
+    old: Vec<&'a Use<'a>>,
+    /// The writers in the stack after the change.
+    new: Vec<&'a Use<'a>>,
+    /// The writers in other stacks.
+    foreign: Vec<&'a Use<'a>>,
 }
 
-impl Sharing {
-    fn of(writers: &[&Use<'_>]) -> Self {
-        // A service may mount the same files twice.
-        let distinct: BTreeMap<_, _> =
-            writers.iter().map(|writer| ((&writer.stack.name, writer.service), writer)).collect();
-        let services = distinct.values().filter(|writer| !writer.is_job);
+impl<'a> WritersOfFiles<'a> {
+    /// Returns `None` if the stack does not write the files after the change.
+    fn of(files: &'a Path, old: &Writers<'a>, new: &Writers<'a>, others: &Writers<'a>) -> Option<Self> {
+        let new = new.reaching(files);
+        let named = *new.iter().find(|writer| writer.exists).or(new.first())?;
 
-        if services.map(|writer| writer.instances).sum::<u32>() > 1 {
-            Self::AmongServices
-        } else if distinct.values().map(|writer| writer.instances).sum::<u32>() > 1 {
-            Self::WithJobs
-        } else {
-            Self::None
-        }
+        let mut foreign = others.reaching(files);
+        foreign.retain(|other| named.agent.zip(other.agent).is_none_or(|(here, there)| here == there));
+        Some(Self { named, old: old.reaching(files), new, foreign })
     }
+
+    /// The writers after the change.
+    fn all(&self) -> impl Iterator<Item = &'a Use<'a>> {
+        self.new.iter().chain(&self.foreign).copied()
+    }
+
+    /// Returns true if the files may have been written, or belong to another stack.
+    fn have_data(&self, reported: &BTreeSet<VolumeId>) -> bool {
+        self.named.exists
+            || self.named.usage == Some(VolumeUse::External)
+            || reported.contains(&self.named.id)
+            || self.old.iter().any(|writer| writer.exists)
+            || self.foreign.iter().any(|other| other.usage.is_some())
+    }
+
+    /// Returns true if a service begins to write the files, and is not their only writer.
+    fn has_further_service(&self) -> bool {
+        // Data that is made for several writers is also safe with a job, such as a migration.
+        let is_shared = self.new.iter().any(|writer| writer.is_shared_by_replicas());
+        let mut newcomers = self.new.iter().filter(|writer| {
+            let is_new = self.old.iter().all(|earlier| earlier.service != writer.service);
+            is_new && !(writer.is_job && is_shared)
+        });
+
+        newcomers.any(|newcomer| {
+            !self.foreign.is_empty() || self.new.iter().any(|other| other.service != newcomer.service)
+        })
+    }
+
+    /// Returns true if several instances begin to write the files, although no file declares that. Only
+    /// global services, jobs and ephemeral services can do so.
+    fn has_new_group(&self) -> bool {
+        self.new.iter().any(|writer| writer.instances > 1 && !writer.is_shared_by_replicas())
+            && self.old.iter().all(|earlier| earlier.instances <= 1)
+    }
+}
+
+fn second_writer(id: &VolumeId, writers: BTreeSet<String>) -> String {
+    format!("{id} would get a second writer ({}), which can destroy a database", first_few(writers))
 }
 
 impl State {
@@ -197,54 +246,44 @@ impl State {
         risks
     }
 
-    /// Returns the data to which a change gives a second writer.
+    /// Returns the existing data that a service begins to write beside another service.
     pub(crate) fn newly_shared_data(&self, before: Option<&Stack>, after: &Stack) -> Risks {
-        let new_uses = self.concurrent_uses(after);
+        if self.level() < LEVEL_2 {
+            return self.newly_shared_data_at_level_1(before, after);
+        }
+
+        let new_uses = self.uses(after);
         let new = Writers::of(&new_uses);
         if new.0.is_empty() {
             return Risks::new();
         }
-        let old_uses = before.map_or_else(|| self.former_uses(after), |before| self.present_uses(before));
+        let old_uses = before.map_or_else(|| self.former_uses(after), |before| self.uses(before));
         let old = Writers::of(&old_uses);
         let mut other_uses = self.uses_of_others(after);
-        other_uses.extend(self.others(after).into_iter().flat_map(|other| self.ending_uses(other)));
+        other_uses.extend(self.others(after).into_iter().flat_map(|other| self.removed_uses(other)));
         let others = Writers::of(&other_uses);
-        // A restored backup may have no record of this data.
-        let mut reported: BTreeSet<_> = self.unknown_instances(after).flat_map(volumes_of_task).collect();
-        reported.extend(after.reported_uses().map(|used| used.volume.clone()));
+        let reported = self.reported_volumes(after);
 
         let mut risks = Risks::new();
         for files in new.0.keys().chain(others.0.keys()).copied() {
-            let own = new.reaching(files);
-            let Some(named) = own.iter().find(|writer| writer.exists).or(own.first()) else { continue };
-            let mut foreign = others.reaching(files);
-            foreign.retain(|other| named.agent.zip(other.agent).is_none_or(|(here, there)| here == there));
+            let Some(writers) = WritersOfFiles::of(files, &old, &new, &others) else { continue };
+            // Another stack may have taken over the data of a removed one.
+            let joins_other_stack = before.is_none() && !writers.foreign.is_empty();
+            let gets_writer = joins_other_stack || writers.has_further_service() || writers.has_new_group();
 
-            let earlier: Vec<_> = old.reaching(files).into_iter().chain(foreign.iter().copied()).collect();
-            let writers: Vec<_> = own.iter().chain(&foreign).copied().collect();
             // Only the stack that creates data may share it from the start.
-            let exists = named.exists
-                || reported.contains(&named.id)
-                || named.usage == Some(VolumeUse::External)
-                || earlier.iter().any(|writer| writer.exists)
-                || foreign.iter().any(|other| other.usage.is_some());
-
-            let accepted = match before {
-                Some(_) => Sharing::of(&earlier),
-                // Another stack may have taken over the data of a removed one.
-                None => Sharing::of(&old.reaching(files)).max(Sharing::of(&foreign)),
-            };
-            if exists && Sharing::of(&writers) > accepted {
-                let names: BTreeSet<_> = writers.iter().map(|writer| writer.describe(after)).collect();
-                let reason = format!(
-                    "{} would get a second writer ({}), which can destroy a database",
-                    named.id,
-                    first_few(names)
-                );
-                risks.insert(named.id.clone(), reason);
+            if writers.have_data(&reported) && gets_writer {
+                let names = writers.all().map(|writer| writer.describe(after)).collect();
+                risks.insert(writers.named.id.clone(), second_writer(&writers.named.id, names));
             }
         }
         risks
+    }
+
+    /// The volumes that agents have reported after a restore. The backup may have no record of them.
+    fn reported_volumes(&self, stack: &Stack) -> BTreeSet<VolumeId> {
+        let running = self.unknown_instances(stack).flat_map(volumes_of_task);
+        running.chain(stack.reported_uses().map(|used| used.volume.clone())).collect()
     }
 
     /// Returns the reason why a service must not return to an earlier revision without a request. It may drop
@@ -398,53 +437,14 @@ impl State {
         self.others(stack).into_iter().flat_map(|other| self.uses(other)).collect()
     }
 
-    /// The uses of services that are removed or scaled to 0, but still run. Only the instances of their own
-    /// stack wait for their end.
-    fn ending_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
+    /// The uses of services that are removed, but still run. Only the instances of their own stack wait for
+    /// their end.
+    fn removed_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
         let mut uses = Vec::new();
-        for (name, service) in stack.services.iter().filter(|(_, service)| !service.instances.is_empty()) {
-            if (service.replicas == 0 || stack.is_removing_service(name))
+        for (name, service) in &stack.services {
+            if !service.instances.is_empty()
+                && stack.is_removing_service(name)
                 && let Some(spec) = stack.current_spec(name)
-            {
-                uses.extend(
-                    self.uses_in(stack, name, spec).into_iter().map(|own| Use { instances: 1, ..own }),
-                );
-            }
-        }
-        uses
-    }
-
-    /// The uses before a change. The replicas in a restored backup may be outdated, so if any writer of some
-    /// files runs, the running ones count.
-    fn present_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
-        let mut uses = self.concurrent_uses(stack);
-        if stack.pause != Some(Pause::Restore) {
-            return uses;
-        }
-
-        let mut running = BTreeMap::<&str, u32>::new();
-        for task in self.tasks_of(&stack.framework).filter(|task| !task.state.is_terminal()) {
-            if let Some((name, ..)) = stack.parse_task_id(&task.spec.id) {
-                *running.entry(name).or_default() += 1;
-            }
-        }
-        let writing = uses.iter().filter(|own| own.is_writing_service() && running.contains_key(own.service));
-        let written: BTreeSet<_> = writing.map(|own| own.files).collect();
-
-        for own in uses.iter_mut().filter(|own| !own.is_job && written.contains(&own.files)) {
-            own.instances = own.instances.min(running.get(own.service).copied().unwrap_or_default());
-        }
-        uses
-    }
-
-    /// Also has the definitions with which further replicas start before a rollout, or after its failure.
-    fn concurrent_uses<'a>(&'a self, stack: &'a Stack) -> Vec<Use<'a>> {
-        let mut uses = self.uses(stack);
-        for (name, service) in stack.services.iter().filter(|(_, service)| service.replicas > 1) {
-            let fallback = if service.rollout.phase == Phase::Failed { service.completed } else { None };
-            if !stack.is_removing_service(name)
-                && let Some(spec) =
-                    fallback.or(service.revision).and_then(|revision| stack.spec(name, revision))
             {
                 uses.extend(self.uses_in(stack, name, spec));
             }
@@ -485,7 +485,7 @@ impl State {
                 service: name,
                 id,
                 path,
-                files: Some(mount.remote.as_deref().unwrap_or(&mount.source)),
+                files: Some(mount.files()),
                 agent: if spec.is_global { None } else { location.and_then(Location::agent) },
                 usage,
                 exists: usage.is_some() && is_written,

@@ -95,6 +95,10 @@ pub struct ServiceSpec {
     /// forwarders reach the instances.
     #[cbor(n(20), default, skip_if = "cbor::is_default")]
     pub may_stop_early: bool,
+    /// True if the definition declares that the replicas may write the same data.
+    #[cbor(n(21), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "cbor::is_default")]
+    pub replicas_share_data: bool,
 }
 
 /// Everything that an instance runs. Each change replaces the instances, except that of the seed of a volume.
@@ -181,6 +185,13 @@ pub struct Mount {
     /// The server and the directory of a network file system. Volumes with different names may share them.
     #[n(2)]
     pub remote: Option<String>,
+}
+
+impl Mount {
+    /// The name of the files in all stacks.
+    pub fn files(&self) -> &str {
+        self.remote.as_deref().unwrap_or(&self.source)
+    }
 }
 
 /// The kind of a mount that has data.
@@ -273,6 +284,18 @@ impl Template {
     /// Returns true if the instances can write to this named volume or host path.
     pub fn writes(&self, source: &str) -> bool {
         self.mounts.values().any(|mount| mount.is_writable && mount.source == source)
+    }
+
+    /// The named volumes and host paths that the instances can write.
+    pub fn writable_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.mounts.values().filter(|mount| mount.is_writable)
+    }
+
+    /// The writable mounts whose data must not be lost.
+    pub fn written_data(&self) -> impl Iterator<Item = &Mount> {
+        self.writable_mounts().filter(|mount| {
+            self.volumes.get(&mount.source).is_some_and(|usage| *usage != VolumeUse::Ephemeral)
+        })
     }
 
     /// The named volumes on the agent's disk that the instances write.

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use super::{Instance, Service, Stack, VolumeUse};
+use super::{Instance, Service, Stack};
 use crate::{LEVEL_2, machine::State};
 
 impl State {
@@ -23,10 +23,7 @@ impl State {
             return false;
         }
 
-        let template = &spec.template;
-        let mut mounts = template.volumes.iter();
-        let writes_mount =
-            mounts.any(|(source, usage)| *usage != VolumeUse::Ephemeral && template.writes(source));
+        let writes_mount = spec.template.written_data().next().is_some();
         // Until its first report, every instance with an image may have anonymous volumes.
         let writes_anonymous = instance.keeps_anonymous_volumes && !service.anonymous_paths.is_empty();
         writes_mount || writes_anonymous

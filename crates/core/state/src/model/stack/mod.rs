@@ -16,6 +16,7 @@ mod run_tasks;
 mod service;
 mod since_backup;
 mod volume;
+mod writers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,6 +45,7 @@ pub use service::{
 };
 pub use since_backup::SinceBackup;
 pub use volume::{Location, Volume};
+pub use writers::AbandonedWriter;
 
 use crate::{
     machine::State,

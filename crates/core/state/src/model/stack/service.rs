@@ -73,6 +73,10 @@ pub struct Service {
     /// True if a later revision than `completed` may have started with writable data.
     #[cbor(n(22), default, skip_if = "cbor::is_default")]
     pub may_have_migrated: bool,
+    /// True if the service has had several replicas since feature level 1, which had no
+    /// [declaration](ServiceSpec::replicas_share_data) for that.
+    #[cbor(n(23), default, skip_if = "cbor::is_default")]
+    pub has_replicas_of_level_1: bool,
 }
 
 /// An image that a job can run while its registry is down.
@@ -183,7 +187,8 @@ pub struct Slot {
     /// attempts.
     #[n(5)]
     pub attempts: u32,
-    /// The last instance that has failed or succeeded, or a writer of data whose agent was removed.
+    /// The last instance that has failed or succeeded. At feature level 1, it may also be a writer of data
+    /// whose agent was removed.
     #[n(6)]
     pub last_end: Option<InstanceEnd>,
     /// The reason why the slot cannot proceed, and the cluster time since which it applies.
@@ -703,6 +708,18 @@ pub enum WaitReason {
     #[error("the stack has used other data since the backup; deploy the newest file")]
     #[n(27)]
     Consent,
+    #[error(
+        "its revision writes data that replicas may not share, so only the first slot runs it; deploy a file \
+         with `x-mesarch.replicas_share_data`, or scale to 1"
+    )]
+    #[n(60)]
+    SingleWriter,
+    #[error(
+        "an instance on a removed agent may still write its data; once that machine is off, \
+         `mesarch stack resume` with `--allow data:NAME` ends the wait"
+    )]
+    #[n(61)]
+    AbandonedWriter,
 }
 
 impl WaitReason {
@@ -716,6 +733,8 @@ impl WaitReason {
             | Self::Digest
             | Self::Pull => true,
             Self::Unreachable
+            | Self::AbandonedWriter
+            | Self::SingleWriter
             | Self::Stalls
             | Self::Availability
             | Self::DrainOrder
@@ -752,6 +771,8 @@ impl WaitReason {
             | Self::Digest
             | Self::Pull
             | Self::Unreachable
+            | Self::AbandonedWriter
+            | Self::SingleWriter
             | Self::Stalls
             | Self::Availability
             | Self::DrainOrder
@@ -788,6 +809,8 @@ impl WaitReason {
             | Self::Digest
             | Self::Pull
             | Self::Unreachable
+            | Self::AbandonedWriter
+            | Self::SingleWriter
             | Self::Stalls
             | Self::Availability
             | Self::DrainOrder
@@ -848,6 +871,8 @@ impl WaitReason {
             Self::Consent => 27,
             Self::NoPermission => 28,
             Self::GangTooLarge => 29,
+            Self::SingleWriter => 30,
+            Self::AbandonedWriter => 31,
         }
     }
 }

@@ -297,7 +297,7 @@ impl State {
 }
 
 /// The uses of one of a task's volumes. A task may mount it at several paths.
-fn uses_of_task(stack: &Stack, task: &Task, id: &VolumeId) -> Vec<DataUse> {
+pub(super) fn uses_of_task(stack: &Stack, task: &Task, id: &VolumeId) -> Vec<DataUse> {
     let use_at = |path: &str, is_writable: bool| DataUse {
         stack: stack.name.to_string(),
         role: stack.role.as_str().to_owned(),

@@ -102,7 +102,7 @@ impl Driver {
                 let agent = pick(known, a).map_or(agent, |known| known.id.clone());
                 Command::ReactivateAgent(ReactivateAgent { agent })
             }
-            5 if b < 96 => Command::MarkAgentGone(MarkAgentGone { agent }),
+            5 if b < 96 => Command::MarkAgentGone(MarkAgentGone::of(agent)),
             5 => self.come_back(a),
             6 => self.schedule(a, b),
             7 => self.maintain(a, b),

@@ -10,7 +10,10 @@ pub(super) fn drop_newer_fields(state: &State, services: &mut [Service]) {
         return;
     }
 
-    for update in services.iter_mut().flat_map(|service| &mut service.update) {
-        update.roll_back_on_failure = false;
+    for service in services {
+        service.replicas_share_data = false;
+        if let Some(update) = &mut service.update {
+            update.roll_back_on_failure = false;
+        }
     }
 }

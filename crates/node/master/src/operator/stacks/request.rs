@@ -179,6 +179,11 @@ impl Translator {
         let (given, missing): (Vec<_>, Vec<_>) =
             self.consents(&command, &owner).into_iter().partition(|consent| allow.contains(&consent.name));
         command.allow.extend(given.into_iter().map(|consent| consent.name));
+        if let Some(stack) = stack.filter(|_| command.change == StackChange::Resume) {
+            let blocked = self.state().writers_blocking_stack(stack);
+            let names = blocked.iter().map(|(id, _)| Consent::name_of_data(id));
+            command.allow.extend(names.filter(|name| allow.contains(name)));
+        }
 
         let warnings = self.warnings(&command, &missing);
         Ok(Prepared::Command { command: Box::new(command), missing, warnings })

@@ -147,10 +147,7 @@ fn each_command_needs_its_own_acl() {
             Command::ReactivateAgent(commands::ReactivateAgent { agent: agent() }),
             &[(Action::ReactivateAgent, None)],
         ),
-        (
-            Command::MarkAgentGone(commands::MarkAgentGone { agent: agent() }),
-            &[(Action::MarkAgentGone, None)],
-        ),
+        (Command::MarkAgentGone(commands::MarkAgentGone::of(agent())), &[(Action::MarkAgentGone, None)]),
         (Command::SetSchedule(SetSchedule { windows: Vec::new() }), &[(UpdateSchedule, None)]),
         (Command::StartMaintenance(machines()), &[(StartMaintenance, None)]),
         (Command::StopMaintenance(machines()), &[(StopMaintenance, None)]),

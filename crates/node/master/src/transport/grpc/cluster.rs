@@ -5,8 +5,9 @@ use std::sync::Arc;
 use mesarch_http_server::grpc::encoded_message;
 use mesarch_proto::cluster::{
     DrainAgentReply, DrainAgentRequest, Events, EventsRequest, KillTasksReply, KillTasksRequest, ListRequest,
-    NameRequest, Names, Objects, Queue, QueueRequest, RemoveFrameworkReply, RemoveFrameworkRequest,
-    RevisionRequest, RevisionText, RunQuery, RunReport, Summary, SummaryRequest, cluster_server::Cluster,
+    MarkAgentGoneReply, MarkAgentGoneRequest, NameRequest, Names, Objects, Queue, QueueRequest,
+    RemoveFrameworkReply, RemoveFrameworkRequest, RevisionRequest, RevisionText, RunQuery, RunReport,
+    Summary, SummaryRequest, cluster_server::Cluster,
 };
 use mesarch_state::command::DrainAgent;
 use mesarch_types::{Millis, valid_text_id};
@@ -16,7 +17,9 @@ use super::{context, status};
 use crate::{
     context::ServerContext,
     operator::{ApiError, Operator, cluster::Reader, validation::invalid},
-    transport::unknown_fields::{self, DRAIN_AGENT_REQUEST, KILL_TASKS_REQUEST, REMOVE_FRAMEWORK_REQUEST},
+    transport::unknown_fields::{
+        self, DRAIN_AGENT_REQUEST, KILL_TASKS_REQUEST, MARK_AGENT_GONE_REQUEST, REMOVE_FRAMEWORK_REQUEST,
+    },
 };
 
 #[derive(Debug)]
@@ -116,6 +119,25 @@ impl Cluster for Service {
             operator.drain_agent(drain).await
         };
         respond(drained.await.map(|()| DrainAgentReply {}))
+    }
+
+    async fn mark_agent_gone(
+        &self,
+        request: Request<MarkAgentGoneRequest>,
+    ) -> Result<Response<MarkAgentGoneReply>, Status> {
+        let context = context(&request)?;
+        let encoded = encoded_message(&request)?;
+        let request = request.into_inner();
+        if !valid_text_id(&request.agent) {
+            return respond(Err(invalid("agent: must be the full id of an agent").into()));
+        }
+
+        let removed = async {
+            let operator = Operator::at_leader(&self.server, &context).await?;
+            unknown_fields::check(MARK_AGENT_GONE_REQUEST, encoded).await?;
+            operator.mark_agent_gone(request.agent.into(), &request.allow).await
+        };
+        respond(removed.await.map(|()| MarkAgentGoneReply {}))
     }
 
     async fn remove_framework(

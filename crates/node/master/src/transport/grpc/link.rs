@@ -16,17 +16,17 @@ use mesarch_http_server::{
 };
 use mesarch_leader_core::{Input, LinkHandshake};
 use mesarch_proto::link::{
-    CheckInReply, CheckInRequest, ExecutorMessage, FromAgent, LeaderChange, ToAgent,
-    agent_link_server::SERVICE_NAME, from_agent::Kind,
+    CheckInReply, CheckInRequest, ExecutorMessage, FromAgent, LeaderChange, ReportShutdownReply,
+    ReportShutdownRequest, ToAgent, agent_link_server::SERVICE_NAME, from_agent::Kind,
 };
 use mesarch_proto::wire::Records;
 use mesarch_security::{Fingerprint, SecurityMode};
 use mesarch_state::{
-    command::{ExecutorKey, Link},
+    command::{ExecutorKey, Link, ReportShutdown},
     model::{Agent, AgentKey},
     outcome::SecurityError,
 };
-use mesarch_types::{AgentConditions, AgentId, valid_text_id};
+use mesarch_types::{AgentConditions, AgentId, LaunchId, valid_text_id};
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tonic::{Code, Request, Response, Status};
@@ -91,6 +91,9 @@ impl BytesService for Service {
             }
             "CheckIn" => {
                 Some(Method::Unary(|service, request| async move { service.check_in(request) }.boxed()))
+            }
+            "ReportShutdown" => {
+                Some(Method::Unary(|service: Self, request| service.report_shutdown(request).boxed()))
             }
             _ => None,
         }
@@ -202,6 +205,32 @@ impl Service {
         Ok(Response::new(reply.encode_to_vec().into()))
     }
 
+    /// Commits the report of a removed agent, if any data waits for it.
+    async fn report_shutdown(self, request: Request<Bytes>) -> Result<Response<Bytes>, Status> {
+        let client = context(&request)?.client;
+        let key = client.peer.fingerprint().and_then(|key| stored_key(&self.server, key));
+        if key.is_none() && self.server.keys.mode == SecurityMode::Required {
+            return Err(unknown_key(client.peer.is_encrypted));
+        }
+
+        let report = decode_report(request.into_inner()).map_err(Status::invalid_argument)?;
+        if key.is_some_and(|key| !may_open_link(&key, &report.nonce, Some(&report.agent))) {
+            return Err(unknown_key(true));
+        }
+
+        let not_leading = || Status::failed_precondition("this master does not lead");
+        let Leadership::Leading(leader) = self.server.leadership.borrow().clone() else {
+            return Err(not_leading());
+        };
+        if self.server.newest().state.awaits_report(&report, self.server.clock.now()) {
+            tracing::info!(agent = %report.agent, "a removed agent has ended its writers of data");
+            let command = mesarch_state::Command::ReportShutdown(report);
+            let proposed = leader.propose_own(&command).await.map_err(|_| not_leading())?;
+            crate::scheduler::decided(proposed.resolved()).await.map_err(|_| not_leading())?;
+        }
+        Ok(Response::new(ReportShutdownReply {}.encode_to_vec().into()))
+    }
+
     fn watch_leader(&self) -> Response<Outgoing<Bytes>> {
         let own: Arc<str> = Arc::from(self.server.identity.address());
         let consensus = self.server.consensus.clone();
@@ -216,6 +245,14 @@ impl Service {
             stream::unfold((watched, None), move |(watched, last)| next_change(watched, last, own.clone()));
         encoded(changes)
     }
+}
+
+fn decode_report(bytes: Bytes) -> Result<ReportShutdown, String> {
+    let request = ReportShutdownRequest::decode(bytes).map_err(|error| error.to_string())?;
+    let nonce = request.nonce[..].try_into().map_err(|_| "nonce: must have 16 bytes")?;
+    let newest = request.newest.unwrap_or_default();
+    let newest = LaunchId { index: newest.index, position: newest.position };
+    Ok(ReportShutdown { agent: request.agent.into(), nonce, newest })
 }
 
 fn stored_key(server: &ServerContext, key: Fingerprint) -> Option<AgentKey> {

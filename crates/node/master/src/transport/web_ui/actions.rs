@@ -320,7 +320,7 @@ async fn execute(operator: &Operator<'_>, operation: Operation) -> Result<(), Ap
         Operation::DrainAgent(drain) => operator.drain_agent(drain).await,
         Operation::DeactivateAgent(agent) => operator.deactivate_agent(agent).await,
         Operation::ReactivateAgent(agent) => operator.reactivate_agent(agent).await,
-        Operation::MarkAgentGone(agent) => operator.mark_agent_gone(agent).await,
+        Operation::MarkAgentGone(agent) => operator.mark_agent_gone(agent, &[]).await,
         Operation::Reserve(agent, resources) => {
             // The conversion applies the limits that the API has for resources.
             let resources =

@@ -182,6 +182,9 @@ enum Action {
     /// Starts and stops no instances until `resume`; only the time limits of jobs still apply
     Pause(StackName),
     /// Ends a pause, and continues failed rollouts that were not rolled back
+    ///
+    /// With --allow data:NAME, it also frees shared data that waits for a writer on a gone agent. That writer
+    /// must be off, or two servers destroy the data.
     Resume {
         #[command(flatten)]
         stack: StackName,
