@@ -283,8 +283,9 @@ impl Allocator {
         let bounds =
             self.quotas.room_with_guarantee(own_quota, |_| 0).target(&self.kinds).unwrap_or_default();
         // A guarantee precedes all other roles.
-        let guarantee =
-            own_quota.filter(|_| self.guarantee_covers(client, &self.gangs.waiting[&client].demand.total()));
+        let total = self.gangs.waiting[&client].demand.total();
+        let is_guaranteed = own_quota.is_some() && self.guarantee_covers(client, &total);
+        let guarantee = if is_guaranteed { own_quota } else { None };
 
         let mut quota = Quantities::default();
         let mut offers = BTreeMap::new();

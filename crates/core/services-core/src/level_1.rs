@@ -14,10 +14,11 @@ const KILL_MARGIN: Millis = Millis::from_secs(5);
 /// The cluster time by which a removed agent has probably stopped the slot's writer of shared data.
 pub(crate) fn end_of_grace(view: &ServiceView<'_>, target: Target<'_>) -> Millis {
     let Context { state, stack, .. } = view.context;
-    let Some(end) = target.slot.last_end.as_ref().filter(|_| state.level() < LEVEL_2) else {
+    if state.level() >= LEVEL_2 {
         return Millis::ZERO;
-    };
+    }
 
+    let Some(end) = &target.slot.last_end else { return Millis::ZERO };
     let is_only_writer = state.is_single_writer(stack, view.name, target.spec)
         && state.written_shared_data(stack, target.spec).next().is_some();
     if !is_only_writer || state.agent(&end.agent).is_some() {

@@ -178,9 +178,11 @@ impl State {
 
     /// Returns the writers that the removal of an agent would abandon at the cluster time `now`.
     pub fn writers_on(&self, id: &AgentId, now: Millis) -> Vec<AbandonedWriter> {
-        let Some(agent) = self.remembered_agent(id).filter(|_| self.level() >= LEVEL_2) else {
+        if self.level() < LEVEL_2 {
             return Vec::new();
-        };
+        }
+
+        let Some(agent) = self.remembered_agent(id) else { return Vec::new() };
         let away = self.unreachable_agent(id);
         let unreachable = away.into_iter().flat_map(|away| away.tasks.values());
         let tasks = agent.tasks.iter().filter_map(|key| self.tasks.get(key)).chain(unreachable);
@@ -218,7 +220,11 @@ impl State {
 
     /// Returns `None` for a task that has ended, or that belongs to no stack.
     fn possible_writer<'a>(&'a self, task: &'a Task) -> Option<PossibleWriter<'a>> {
-        let stack = self.stack_of(&task.framework).filter(|_| !task.state.is_terminal())?;
+        if task.state.is_terminal() {
+            return None;
+        }
+
+        let stack = self.stack_of(&task.framework)?;
         let (service, ..) = stack.parse_task_id(&task.spec.id)?;
         let data = match stack.instance(&task.spec.id) {
             Some((_, instance)) => self.data_of_single_writer(stack, service, instance.revision),
@@ -227,18 +233,18 @@ impl State {
         Some(PossibleWriter { stack, service, launch: task.launch, data })
     }
 
-    /// The services that may have moved to any agent since a restored backup. A service whose instance is on
-    /// an agent that has answered since has no other one.
+    /// The services that may have moved to any agent since a restored backup. A single writer has only one
+    /// instance, so it does not count if an agent has reported that instance since the restore.
     fn possible_writers_after_restore<'a>(&'a self, stack: &'a Stack) -> Vec<PossibleWriter<'a>> {
-        let mut found = BTreeSet::new();
+        let mut reported = BTreeSet::new();
         for task in self.tasks_of(&stack.framework).filter(|task| !task.state.is_terminal()) {
             if self.agent(&task.agent).is_some_and(|agent| !self.is_unattached_since_restore(agent)) {
-                found.extend(stack.parse_task_id(&task.spec.id).map(|(service, ..)| service));
+                reported.extend(stack.parse_task_id(&task.spec.id).map(|(service, ..)| service));
             }
         }
 
         let mut possible = Vec::new();
-        for (service, record) in stack.services.iter().filter(|(name, _)| !found.contains(name.as_str())) {
+        for (service, record) in stack.services.iter().filter(|(name, _)| !reported.contains(name.as_str())) {
             let Some(revision) = record.next.or(record.revision) else { continue };
             let data = self.data_of_single_writer(stack, service, revision);
             possible.push(PossibleWriter { stack, service, launch: LaunchId::default(), data });
@@ -262,9 +268,11 @@ impl State {
     /// Returns true if the masters need a report before they call a task ended, because a successor would
     /// write beside it.
     pub(crate) fn needs_report_of_end(&self, task: &Task) -> bool {
-        let Some(stack) = self.stack_of(&task.framework).filter(|_| self.level() >= LEVEL_2) else {
+        if self.level() < LEVEL_2 {
             return false;
-        };
+        }
+
+        let Some(stack) = self.stack_of(&task.framework) else { return false };
         let Some((name, instance)) = stack.instance(&task.spec.id) else {
             return volumes_of_task(task).next().is_some();
         };

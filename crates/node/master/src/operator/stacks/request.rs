@@ -179,7 +179,11 @@ impl Translator {
         let (given, missing): (Vec<_>, Vec<_>) =
             self.consents(&command, &owner).into_iter().partition(|consent| allow.contains(&consent.name));
         command.allow.extend(given.into_iter().map(|consent| consent.name));
-        if let Some(stack) = stack.filter(|_| command.change == StackChange::Resume) {
+
+        // Only a resume frees blocked data. A script may pass the same `--allow` to every deploy.
+        if command.change == StackChange::Resume
+            && let Some(stack) = stack
+        {
             let blocked = self.state().writers_blocking_stack(stack);
             let names = blocked.iter().map(|(id, _)| Consent::name_of_data(id));
             command.allow.extend(names.filter(|name| allow.contains(name)));
