@@ -56,9 +56,6 @@ struct Arguments {
     /// Load on the cluster
     #[arg(long, default_value = "launch")]
     workload: Workload,
-    /// Required freshness of the reads in the `register` workload
-    #[arg(long, default_value = "linearizable")]
-    reads: Reads,
     /// Fault to inject repeatedly
     #[arg(long, default_value = "none")]
     nemesis: Nemesis,
@@ -192,15 +189,6 @@ impl clap::ValueEnum for Workload {
     }
 }
 
-/// Required freshness of a read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum Reads {
-    /// Reads return everything that was committed before the request
-    Linearizable,
-    /// Reads may be stale by at most one leader lease
-    Lease,
-}
-
 /// Network in which the nodes run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 enum NetworkKind {
@@ -250,7 +238,6 @@ fn main() -> ExitCode {
         command_line: command_line(std::env::args_os()),
         is_private,
         workload: arguments.workload,
-        reads: arguments.reads,
         nemesis: arguments.nemesis,
         choices: arguments.choices,
         is_secure: !arguments.insecure,
@@ -347,9 +334,9 @@ mod tests {
 
     #[test]
     fn the_reported_command_has_every_argument() {
-        let given = ["mesarch-jepsen", "--reads", "lease", "--binary", "old build/mesarch"];
+        let given = ["mesarch-jepsen", "--workload", "register", "--binary", "old build/mesarch"];
         let reported = command_line(given.into_iter().map(OsString::from));
-        assert_eq!(reported, "--reads lease --binary 'old build/mesarch'");
+        assert_eq!(reported, "--workload register --binary 'old build/mesarch'");
     }
 
     #[test]

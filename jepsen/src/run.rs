@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::{
-    Reads, Workload,
+    Workload,
     checkers::{
         self, Anomaly, Promise,
         diagnosis::{self, Diagnosis},
@@ -59,8 +59,6 @@ const SETTLE_WITHIN: Duration = Duration::from_secs(60);
 /// Interval between reads of the agents' used and offered resources.
 const ACCOUNT_EVERY: Duration = Duration::from_millis(200);
 
-/// Maximum staleness of a lease read. No lease lasts longer than the longest election timeout.
-const LEASE: Duration = Duration::from_millis(600);
 /// Maximum time after the end of a fault until the cluster completes an operation. This is far longer than an
 /// election, because the tests also run on small, busy machines.
 const SERVES_WITHIN: Duration = Duration::from_secs(10);
@@ -73,7 +71,6 @@ pub(crate) struct Plan {
     /// The arguments that repeat the run.
     pub(crate) command_line: String,
     pub(crate) workload: Workload,
-    pub(crate) reads: Reads,
     pub(crate) nemesis: Nemesis,
     pub(crate) choices: Choices,
     /// True if the cluster runs with TLS and credentials.
@@ -172,13 +169,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
                 frameworks.push(framework.await?);
             }
         }
-        Workload::Register => {
-            let query = match plan.reads {
-                Reads::Linearizable => "?consistency=linearizable",
-                Reads::Lease => "",
-            };
-            load = Some(registers::load(&cluster, plan.seed, &recorder, &begun, query));
-        }
+        Workload::Register => load = Some(registers::load(&cluster, plan.seed, &recorder, &begun)),
         Workload::Stacks => {
             load = Some(stacks::load(&cluster, plan.nemesis, plan.seed, marks.clone(), &recorder, &begun))
         }
@@ -325,8 +316,7 @@ fn run_checkers(
             CheckedProperties::Tasks(variant)
         }
         Workload::Register => {
-            let lease = if plan.reads == Reads::Lease { LEASE } else { Duration::ZERO };
-            let results = checkers::registers::check(entries, lease);
+            let results = checkers::registers::check(entries);
             anomalies.extend(results.anomalies);
             CheckedProperties::Registers { registers: results.registers, undecided: results.undecided }
         }

@@ -1,6 +1,6 @@
 //! Checks every register in a history for linearizability.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use crate::{
     checkers::{
@@ -17,9 +17,9 @@ pub(crate) struct RegisterResults {
     pub(crate) registers: usize,
 }
 
-/// Checks every register. Reads may be stale by at most `lease`.
-pub(crate) fn check(entries: &[Entry], lease: Duration) -> RegisterResults {
-    let registers = operations(entries, lease);
+/// Checks every register.
+pub(crate) fn check(entries: &[Entry]) -> RegisterResults {
+    let registers = operations(entries);
     let mut found =
         RegisterResults { anomalies: Vec::new(), undecided: Vec::new(), registers: registers.len() };
 
@@ -45,15 +45,14 @@ pub(crate) fn check(entries: &[Entry], lease: Duration) -> RegisterResults {
 
 /// Groups the operations by register. Failed operations and reads without an answer are omitted, because they
 /// prove nothing.
-fn operations(entries: &[Entry], lease: Duration) -> BTreeMap<&str, Vec<Operation>> {
+fn operations(entries: &[Entry]) -> BTreeMap<&str, Vec<Operation>> {
     let mut open: BTreeMap<u32, (&str, Operation)> = BTreeMap::new();
     let mut registers: BTreeMap<&str, Vec<Operation>> = BTreeMap::new();
     for entry in entries {
         let Event::Register { key, op, .. } = &entry.event else { continue };
         let ended = match entry.kind {
             Kind::Invoke => {
-                let back = if matches!(op, Op::Read(_)) { lease } else { Duration::ZERO };
-                let begun = entry.at.saturating_sub(back).as_nanos();
+                let begun = entry.at.as_nanos();
                 open.insert(entry.process, (key, Operation { op: *op, begun, ended: None }));
                 continue;
             }
@@ -82,6 +81,8 @@ fn operations(entries: &[Entry], lease: Duration) -> BTreeMap<&str, Vec<Operatio
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn entry(at: u64, process: u32, kind: Kind, op: Op) -> Entry {
@@ -97,22 +98,19 @@ mod tests {
     #[test]
     fn outcomes_have_the_documented_meaning() {
         let read = |at, seen| whole(at, Op::Read(seen), Kind::Ok);
-        let check_all = |parts: &[[Entry; 2]], lease, anomalies| {
-            let found = check(&parts.concat(), Duration::from_millis(lease));
+        let check_all = |parts: &[[Entry; 2]], anomalies| {
+            let found = check(&parts.concat());
             assert_eq!((found.anomalies.len(), found.registers), (anomalies, 1), "{:?}", found.anomalies);
             assert!(found.undecided.is_empty());
         };
         let write = |at, value, kind| whole(at, Op::Write(value), kind);
-        check_all(&[write(0, 1, Kind::Ok), read(2, ReadResult::Holds(1))], 0, 0);
-        check_all(&[write(0, 1, Kind::Ok), read(2, ReadResult::Absent)], 0, 1);
+        check_all(&[write(0, 1, Kind::Ok), read(2, ReadResult::Holds(1))], 0);
+        check_all(&[write(0, 1, Kind::Ok), read(2, ReadResult::Absent)], 1);
         check_all(
             &[write(0, 1, Kind::Unknown), read(2, ReadResult::Absent), read(4, ReadResult::Holds(1))],
             0,
-            0,
         );
-        check_all(&[write(0, 1, Kind::Fail), read(2, ReadResult::Absent)], 0, 0);
-        check_all(&[write(0, 1, Kind::Fail), read(2, ReadResult::Holds(1))], 0, 1);
-        check_all(&[write(0, 1, Kind::Ok), read(9, ReadResult::Absent)], 20, 0);
-        check_all(&[write(0, 1, Kind::Ok), read(90, ReadResult::Absent)], 20, 1);
+        check_all(&[write(0, 1, Kind::Fail), read(2, ReadResult::Absent)], 0);
+        check_all(&[write(0, 1, Kind::Fail), read(2, ReadResult::Holds(1))], 1);
     }
 }

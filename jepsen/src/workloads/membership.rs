@@ -200,8 +200,7 @@ async fn read_loop(
 /// its leadership, so that the answer includes everything committed before.
 async fn read(access: &Access, master: &str) -> Option<BTreeMap<u64, bool>> {
     let question = json!({ "type": "GET_WEIGHTS" });
-    let Answer::Done(leader) = client::post(access, master, "?consistency=linearizable", &question).await
-    else {
+    let Answer::Done(leader) = client::post(access, master, "", &question).await else {
         return None;
     };
 
@@ -209,13 +208,8 @@ async fn read(access: &Access, master: &str) -> Option<BTreeMap<u64, bool>> {
     members(&serde_json::from_slice(&reply.body).ok()?)
 }
 
-/// Parses the member list. Returns `None` during a membership change, when the old and the new members both
-/// count.
+/// Parses the member list.
 fn members(member_list: &Value) -> Option<BTreeMap<u64, bool>> {
-    if member_list["changing"] != false {
-        return None;
-    }
-
     let parse = |member: &Value| Some((member["node"].as_u64()?, member["role"] != "learner"));
     member_list["members"].as_array()?.iter().map(parse).collect()
 }
@@ -225,13 +219,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn members_are_unknown_during_a_change() {
-        let member_list = |changing: bool| {
-            json!({ "changing": changing,
-                "members": [{ "node": 1, "role": "leader" }, { "node": 2, "role": "voter" }, { "node": 9, "role": "learner" }] })
-        };
-        assert_eq!(members(&member_list(false)), Some(BTreeMap::from([(1, true), (2, true), (9, false)])));
-        assert_eq!(members(&member_list(true)), None);
+    fn all_members_except_learners_vote() {
+        let member_list = json!({ "members": [
+            { "node": 1, "role": "leader" }, { "node": 2, "role": "voter" }, { "node": 9, "role": "learner" }
+        ] });
+        assert_eq!(members(&member_list), Some(BTreeMap::from([(1, true), (2, true), (9, false)])));
         assert_eq!(members(&Value::Null), None);
     }
 }

@@ -60,7 +60,6 @@ struct Shared {
     value: AtomicU64,
     recorder: Recorder,
     begun: Arc<Notify>,
-    query: &'static str,
 }
 
 struct Key {
@@ -81,15 +80,8 @@ impl Key {
     }
 }
 
-/// Starts operators that read and write registers. `query` is the URL query of reads, which sets their
-/// freshness.
-pub(crate) fn load(
-    cluster: &Cluster,
-    seed: u64,
-    recorder: &Recorder,
-    begun: &Arc<Notify>,
-    query: &'static str,
-) -> Load {
+/// Starts operators that read and write registers.
+pub(crate) fn load(cluster: &Cluster, seed: u64, recorder: &Recorder, begun: &Arc<Notify>) -> Load {
     let masters = cluster.addresses();
     let shared = Arc::new(Shared {
         access: cluster.access().clone(),
@@ -97,7 +89,6 @@ pub(crate) fn load(
         value: AtomicU64::new(VALUE_FIRST),
         recorder: recorder.clone(),
         begun: begun.clone(),
-        query,
     });
 
     let operators = masters.iter().cycle().take(masters.len() * OPERATORS_PER_MASTER);
@@ -160,8 +151,7 @@ async fn operate(
         let event = |op, by: &str| Event::Register { key: key.clone(), op, by: by.to_owned() };
         recorder.record(Kind::Invoke, event(op, ""));
         shared.begun.notify_waiters();
-        let query = if matches!(op, Op::Read(_)) { shared.query } else { "" };
-        let answer = client::post(&shared.access, &master, query, &call(slot, &key, op)).await;
+        let answer = client::post(&shared.access, &master, "", &call(slot, &key, op)).await;
 
         let unknown = matches!(answer, Answer::Unknown);
         match answer {

@@ -17,7 +17,7 @@ async fn refuse_every_fault() -> Result<()> {
     grep.env("LC_ALL", "C").args(["--text", "--only-matching", "--fixed-strings"]);
     let found = grep.arg(Fault::ALL.map(Fault::name).join("\n")).arg(binary()?).output()?;
     ensure!(found.status.code() == Some(GREP_FOUND_NOTHING), "the binary has faults: {found:?}");
-    for words in [["master", "--fault=lease-ignored"], ["agent", "--fault=launch-unstored"]] {
+    for words in [["master", "--fault=barrier-ignored"], ["agent", "--fault=launch-unstored"]] {
         let ended = run("", &words).await?;
         ensure!(ended.status == STATUS_USAGE && ended.err.contains("--fault"), "{words:?}: {ended:?}");
     }

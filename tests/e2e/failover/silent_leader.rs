@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use mesarch_client::builders::framework;
+use mesarch_client::operator;
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::Offer;
 use mesarch_testkit::{Cluster, DEADLINE, FaultyHost, RawHttp, Settings, Timers, wait_for, wait_for_within};
@@ -18,7 +19,7 @@ use crate::support::long_running_task::LongRunningTask;
 /// missing heartbeats alone would end its stream.
 const MOVED_WITHIN: Duration = Duration::from_secs(20);
 
-/// The pauses and bounds of these tests are relative to the default lease.
+/// The pauses and bounds of these tests are relative to the default timeouts.
 fn production() -> Settings {
     Settings { timers: Timers::Production, ..Settings::default() }
 }
@@ -110,8 +111,8 @@ async fn a_leader_without_quorum_closes_client_streams() {
     pause_the_others().await.unwrap();
 }
 
-/// Longer than the leader's lease, but shorter than the time after which the leader notices that there is no
-/// quorum.
+/// Longer than the time after which a leader without a quorum appends nothing, but shorter than the time
+/// after which it sends its clients away.
 const SHORT_SILENCE: Duration = Duration::from_millis(2_500);
 /// Filter duration of the declined offers. Only a REVIVE makes the resources available again.
 const AN_HOUR: Option<Duration> = Some(Duration::from_secs(3_600));
@@ -188,6 +189,34 @@ async fn change_while_no_quorum_answers() -> Result<()> {
 #[ignore = "slow"]
 async fn a_command_waits_until_the_leader_has_a_quorum_again() {
     change_while_no_quorum_answers().await.unwrap();
+}
+
+/// The leader cannot know whether its silent followers have elected another one.
+async fn read_while_no_quorum_answers() -> Result<()> {
+    let cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let address = cluster.masters[leader].address;
+    set_weight(address, "eng", 2_000).await?;
+
+    let followers = [1, 2].map(|offset| &cluster.masters[(leader + offset) % 3]);
+    for follower in followers {
+        follower.pause()?;
+    }
+    let address = address.to_string();
+    let mut read = std::pin::pin!(operator::get(&address, "/weights"));
+    let early = timeout(Duration::from_millis(500), &mut read).await;
+    ensure!(early.is_err(), "the leader has answered without a quorum");
+
+    followers[0].resume()?;
+    let weights = String::from_utf8_lossy(&read.await?.body).into_owned();
+    ensure!(weights.contains("2.0"), "{weights}");
+    followers[1].resume()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_default_read_waits_for_a_quorum() {
+    read_while_no_quorum_answers().await.unwrap();
 }
 
 /// The disk of the only master hangs, so the master cannot answer before it is killed.

@@ -14,7 +14,7 @@ async fn wait_for_voters(cluster: &Cluster, expected: &[u64]) -> Result<()> {
         let members = report["members"].as_array()?;
         let votes = |member: &Value| member["role"] != "learner" && member["healthy"] == true;
         let nodes: Vec<u64> = members.iter().filter_map(|member| member["node"].as_u64()).collect();
-        (nodes == expected && members.iter().all(votes) && report["changing"] == false).then_some(())
+        (nodes == expected && members.iter().all(votes)).then_some(())
     })
     .await
 }

@@ -22,9 +22,7 @@ pub enum Fault {
     SyncSkipped,
     /// A master votes without storing its vote.
     VoteUnsaved,
-    /// A leader answers normal reads without a valid lease.
-    LeaseIgnored,
-    /// A leader answers linearizable reads without confirming its leadership with a quorum.
+    /// A leader answers reads without confirming its leadership with a quorum.
     BarrierIgnored,
     /// A framework's call is answered when its command is queued, before the command is committed.
     AnswerBeforeCommit,
@@ -94,11 +92,10 @@ pub enum Fault {
 
 impl Fault {
     /// All faults.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 35] = [
         Self::AckBeforeSync,
         Self::SyncSkipped,
         Self::VoteUnsaved,
-        Self::LeaseIgnored,
         Self::BarrierIgnored,
         Self::AnswerBeforeCommit,
         Self::QuotaAtTheEdge,
@@ -139,7 +136,6 @@ impl Fault {
             Self::AckBeforeSync => "ack-before-sync",
             Self::SyncSkipped => "sync-skipped",
             Self::VoteUnsaved => "vote-unsaved",
-            Self::LeaseIgnored => "lease-ignored",
             Self::BarrierIgnored => "barrier-ignored",
             Self::AnswerBeforeCommit => "answer-before-commit",
             Self::QuotaAtTheEdge => "quota-at-the-edge",

@@ -48,8 +48,7 @@ pub struct Checkpoint {
     pub digest: u128,
 }
 
-/// Voters at an entry. There are two sets during a membership change, and a majority must then include a
-/// majority of each set.
+/// Sets of voters at an entry, as Raft reports them. A majority must include a majority of each set.
 pub type Voters = Vec<BTreeSet<NodeId>>;
 
 /// Result for one checkpoint of this replica.

@@ -12,7 +12,7 @@ pub enum ElectionCause {
     Start,
     /// The port of the leader refused connections.
     Crash,
-    /// The lease of the leader ended.
+    /// The heartbeats of the leader stopped.
     Silence,
     /// The leader resigned. It has no trouble if an operator asked for that, or stopped it.
     Handover(Option<Trouble>),

@@ -271,7 +271,7 @@ impl LeaderView<'_> {
         // cause.
         let round = self.round.min(DELAY_MAX);
         let delay_max = if self.own.stall > WORK_WAITS_AFTER { DELAY_MAX } else { hang_limit };
-        // Without a quorum, the lease ends and the others elect a leader.
+        // Without a quorum, the leader ends its claim and the others elect a leader.
         let has_quorum = self.own.quorum_delay != Duration::MAX;
 
         let all = [

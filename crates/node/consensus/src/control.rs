@@ -10,6 +10,7 @@ use mesarch_storage::{Log, NodeInfo, SnapshotFile, SnapshotStore, Types};
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::raft::ChangeMembershipRequest;
 use openraft::{ChangeMembers, RaftMetrics, ReadPolicy};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -21,7 +22,7 @@ use crate::membership_health::{
     Health, HealthTracker, MembershipRefusal, is_loopback, may_add, may_promote, may_remove, may_replace,
 };
 use crate::network::client::Dialer;
-use crate::network::leader_lease::LeaseRequest;
+use crate::network::quorum_acks::SentAppend;
 use crate::state_machine::Raft;
 use crate::status::{Members, Status};
 
@@ -103,14 +104,14 @@ pub enum SnapshotError {
     Stopped,
 }
 
-/// Number of lease periods after which a leader without a quorum counts as replaced. An election begins after
-/// about two lease periods.
-const ABANDONED_AFTER_LEASES: u32 = 5;
+/// Multiple of `election_max` after which a leader without a quorum counts as replaced. An election begins
+/// after about twice `election_max`.
+const ABANDONED_AFTER_TIMEOUTS: u32 = 5;
 
-/// Returns the time after which a leader without responses from a quorum counts as replaced, for a given
-/// lease duration. By then, another node leads if a quorum exists.
-pub(crate) fn abandoned_after(lease: Duration) -> Duration {
-    lease * ABANDONED_AFTER_LEASES
+/// Returns the time after which a leader without responses from a quorum counts as replaced. By then, another
+/// node leads if a quorum exists.
+pub(crate) fn abandoned_after(election_max: Duration) -> Duration {
+    election_max * ABANDONED_AFTER_TIMEOUTS
 }
 
 /// Operations of a [`Handle`](crate::Handle) that need Raft.
@@ -124,8 +125,8 @@ pub(crate) struct RaftControl {
     /// Index of the last entry applied here.
     pub(crate) applied: watch::Receiver<u64>,
     pub(crate) health_tracker: HealthTracker,
-    /// Duration of the leader lease. A quorum that granted the lease elects no other leader during this time.
-    pub(crate) lease: Duration,
+    /// See [`Timing::election_max`](crate::Timing::election_max).
+    pub(crate) election_max: Duration,
     pub(crate) election: Election,
     /// Held during a transfer of the leadership.
     pub(crate) transferring: tokio::sync::Mutex<()>,
@@ -135,35 +136,31 @@ pub(crate) struct RaftControl {
 }
 
 impl RaftControl {
-    pub(crate) fn read(&self, policy: ReadPolicy) -> BoxFuture<'_, Result<(), ReadError>> {
+    /// Waits until a quorum has acknowledged an append that was sent after this call, and until the entries
+    /// that were committed before it are applied.
+    ///
+    /// openraft has at most one empty append in flight to each follower. The next one confirms all reads that
+    /// have arrived meanwhile, so the traffic does not grow with the number of reads.
+    pub(crate) fn read(&self) -> BoxFuture<'_, Result<(), ReadError>> {
         Box::pin(async move {
-            let broken = match policy {
-                // Fault injection: skip the check that a quorum has granted a lease recently.
-                ReadPolicy::LeaseRead => on(Fault::LeaseIgnored),
-                // Fault injection: skip the check that a quorum confirms the leadership.
-                ReadPolicy::ReadIndex => on(Fault::BarrierIgnored),
-            };
-            if broken {
+            // Fault injection: skip the check that a quorum confirms the leadership.
+            if on(Fault::BarrierIgnored) {
                 return Ok(());
             }
-            let from = self.dialer.lease.next();
+
+            let first_append = self.dialer.acks.next();
             let deadline = Instant::now() + READ_DEADLINE;
-            let uses_lease = matches!(policy, ReadPolicy::LeaseRead);
-            let mut policy = policy;
             while Instant::now() < deadline {
                 tokio::select! {
                     biased;
-                    read = self.read_as_raft_sees_it(policy, deadline) => read?,
+                    read = self.read_index(deadline) => read?,
                     error = self.lost_quorum() => return Err(error),
                 }
-                if (uses_lease && self.has_lease())
-                    || self.granted().is_some_and(|granted| granted.number >= from)
-                {
+
+                // With a faulty clock, Raft could count an old answer as a new one.
+                if self.acknowledged().is_some_and(|append| append.number >= first_append) {
                     return Ok(());
                 }
-                // The lease has ended, or Raft counted an old response as a new one. Ask the other nodes
-                // again.
-                policy = ReadPolicy::ReadIndex;
             }
             Err(ReadError::NoQuorum)
         })
@@ -173,13 +170,13 @@ impl RaftControl {
     /// provided that a quorum exists.
     pub(crate) fn is_abandoned(&self) -> bool {
         let silence = self.election.borrow().quorum_silence(Instant::now());
-        silence.is_some_and(|silence| silence > abandoned_after(self.lease))
+        silence.is_some_and(|silence| silence > abandoned_after(self.election_max))
     }
 
     /// Waits until this node does not lead, or no quorum answers its heartbeats. Returns the error of a read.
     async fn lost_quorum(&self) -> ReadError {
         loop {
-            sleep(self.lease).await;
+            sleep(self.election_max).await;
             let leadership = self.leadership.borrow().clone();
             if !leadership.is_self {
                 return ReadError::NotLeader { leader: leadership.leader.map(|(node, _)| node) };
@@ -188,17 +185,6 @@ impl RaftControl {
                 return ReadError::NoQuorum;
             }
         }
-    }
-
-    /// Returns true if a quorum, including this node, has promised to elect no other leader at this time.
-    fn has_lease(&self) -> bool {
-        let (is_valid, term) = {
-            let watch = self.raft.metrics();
-            let metrics = watch.borrow_watched();
-            let voters = metrics.membership_config.membership().get_joint_config();
-            (self.dialer.lease.is_valid(metrics.id, metrics.current_term, voters), metrics.current_term)
-        };
-        is_valid && self.election.borrow().trusts_lease(term)
     }
 
     pub(crate) fn add_learner(
@@ -344,8 +330,8 @@ impl RaftControl {
     pub(crate) fn status(&self) -> Status {
         let mut status = Status::of(&self.metrics());
         status.follow(&self.leadership.borrow());
-        let silent = |granted: LeaseRequest| granted.at.elapsed().as_millis() as u64;
-        status.quorum_silent_ms = status.quorum_silent_ms.and(self.granted().map(silent));
+        let silent = |append: SentAppend| append.at.elapsed().as_millis() as u64;
+        status.quorum_silent_ms = status.quorum_silent_ms.and(self.acknowledged().map(silent));
         for (node, replication) in &mut status.replication {
             replication.snapshot = self.dialer.transfers.progress(*node);
             let answer = self.election.borrow().responsive(node.0, Instant::now());
@@ -396,20 +382,6 @@ impl RaftControl {
         committed.log_id().as_ref().map(|id| id.index)
     }
 
-    /// Returns true during a membership change, while two sets of voters must both agree (joint consensus).
-    pub(crate) fn is_joint(&self) -> bool {
-        self.metrics().membership_config.membership().get_joint_config().len() > 1
-    }
-
-    /// Completes an unfinished membership change.
-    pub(crate) async fn finish_change(&self) {
-        // An empty change completes the joint configuration: after it, only the new set of voters decides.
-        match self.change(ChangeMembers::AddVoterIds(BTreeSet::new())).await {
-            Ok(()) => tracing::info!("finished a membership change that an earlier leader started"),
-            Err(error) => tracing::info!(%error, "a membership change is unfinished"),
-        }
-    }
-
     pub(crate) fn known_levels(&self) -> BoxFuture<'_, BTreeMap<NodeId, Option<u32>>> {
         Box::pin(async move {
             let me = NodeId(self.metrics().id);
@@ -428,8 +400,8 @@ impl RaftControl {
         })
     }
 
-    async fn read_as_raft_sees_it(&self, policy: ReadPolicy, deadline: Instant) -> Result<(), ReadError> {
-        match timeout_at(deadline, self.raft.ensure_linearizable(policy)).await {
+    async fn read_index(&self, deadline: Instant) -> Result<(), ReadError> {
+        match timeout_at(deadline, self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Err(_) => Err(ReadError::NoQuorum),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::Fatal(_))) => Err(ReadError::Stopped),
@@ -442,12 +414,12 @@ impl RaftControl {
         }
     }
 
-    /// Returns the newest lease request that a quorum granted in the current term.
-    fn granted(&self) -> Option<LeaseRequest> {
+    /// Returns the newest append that a quorum has acknowledged in the current term.
+    fn acknowledged(&self) -> Option<SentAppend> {
         let watch = self.raft.metrics();
         let metrics = watch.borrow_watched();
         let voters = metrics.membership_config.membership().get_joint_config();
-        self.dialer.lease.of_quorum(metrics.id, metrics.current_term, voters)
+        self.dialer.acks.of_quorum(metrics.id, metrics.current_term, voters)
     }
 
     fn metrics(&self) -> RaftMetrics<Types> {
@@ -462,12 +434,18 @@ impl RaftControl {
     }
 
     /// Applies a membership change. Voters that leave the set of voters stay in the cluster as learners.
+    ///
+    /// A change must add or remove at most one voter. Raft then needs one entry and no joint configuration,
+    /// so a leader that fails leaves nothing for the next one to finish.
     async fn change(&self, change: ChangeMembers<u64, NodeInfo>) -> Result<(), MembershipError> {
-        let change = self.raft.change_membership(change, true);
-        match tokio::time::timeout(MEMBERSHIP_DEADLINE, change).await {
-            Ok(result) => result.map(drop).map_err(membership_error),
-            Err(_) => Err(MembershipError::Unknown),
-        }
+        let change = self.raft.change_membership_with_payload(ChangeMembershipRequest::new(change, true));
+        let Ok(result) = tokio::time::timeout(MEMBERSHIP_DEADLINE, change).await else {
+            return Err(MembershipError::Unknown);
+        };
+
+        let outcome = result.map_err(membership_error)?;
+        debug_assert!(outcome.joint.is_none(), "a change of the members needed a joint configuration");
+        Ok(())
     }
 
     fn require_leadership(&self) -> Result<(), MembershipError> {

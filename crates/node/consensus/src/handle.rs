@@ -198,21 +198,13 @@ impl<O: Send + 'static> Handle<O> {
     /// Waits until the local state includes everything that was committed on any node before this call
     /// (ReadIndex).
     ///
-    /// Works only on the leader. Times out after 5 s.
+    /// Works only on the leader, and takes one or two round trips to a quorum. Concurrent calls share them.
+    /// Times out after 5 s.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
-        self.shared.control.read(openraft::ReadPolicy::ReadIndex).await
+        self.shared.control.read().await
     }
 
-    /// Like [`read_barrier`](Handle::read_barrier), but relies on the leader lease instead of asking a
-    /// quorum.
-    ///
-    /// This is cheaper. The state can be stale, by at most 500 ms, only if this running leader refuses the
-    /// connections of a quorum, or if its clock stops.
-    pub async fn lease_read(&self) -> Result<(), ReadError> {
-        self.shared.control.read(openraft::ReadPolicy::LeaseRead).await
-    }
-
-    /// Waits until no quorum has responded to this leader for five lease periods.
+    /// Waits until no quorum has responded to this leader for five times `election_max`.
     ///
     /// Until then, commands that this leader accepts wait for a quorum. Raft keeps such a leader in its term
     /// until it learns of a newer term, although it cannot commit. Servers should therefore close their
@@ -316,12 +308,6 @@ impl<O: Send + 'static> Handle<O> {
     /// Returns the time since another member answered a heartbeat; `None` if it never answered this process.
     pub fn silence_of(&self, node: NodeId) -> Option<Duration> {
         self.shared.control.election.borrow().peers.answer(node.0).map(|answer| answer.at.elapsed())
-    }
-
-    /// Returns true while a membership change is in progress (joint consensus). If this leader fails, the
-    /// next leader has to finish the change.
-    pub fn is_changing_members(&self) -> bool {
-        self.shared.control.is_joint()
     }
 
     /// Returns the index of the last entry applied on this node; 0 before the first entry.

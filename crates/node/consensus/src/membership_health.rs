@@ -35,8 +35,6 @@ const SILENCE_ROUNDS: u64 = 4;
 const LEADER_WRITE_MS_MAX: u64 = 5_000;
 /// Interval between two checks of the members.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Time after which a leader completes a membership change that an earlier leader left unfinished.
-const UNFINISHED_MAX: Duration = Duration::from_secs(5);
 
 /// Reason why a membership change is refused. The refused change has no effect. Each message names the
 /// violated rule.
@@ -358,8 +356,7 @@ pub(crate) fn may_remove(
     })
 }
 
-/// Updates the gauges of the members and of the open proposals until `stop`. Completes membership changes
-/// that an earlier leader left unfinished.
+/// Updates the gauges of the members and of the open proposals until `stop`.
 pub(crate) async fn watch_members(
     control: Arc<RaftControl>,
     throttle: ApplyLagThrottle,
@@ -368,7 +365,6 @@ pub(crate) async fn watch_members(
 ) {
     let mut ticks = tokio::time::interval(LOOK_EVERY);
     let mut shown = BTreeSet::new();
-    let mut joint_since = None;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -384,17 +380,6 @@ pub(crate) async fn watch_members(
         let behind = throttle.behind(|node| status.members.voters.contains_key(&NodeId(node)));
         ::metrics::gauge!(names::RAFT_NEAREST_VOTER_BEHIND_SECONDS).set(behind.as_secs_f64());
         ::metrics::gauge!(names::RAFT_COMMANDS_OPEN).set(proposals.open() as f64);
-        joint_since = match joint_since {
-            _ if status.role != Role::Leader || !control.is_joint() => None,
-            since => since.or_else(|| Some(Instant::now())),
-        };
-        if joint_since.is_some_and(|since| since.elapsed() >= UNFINISHED_MAX) {
-            joint_since = None;
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = control.finish_change() => {}
-            }
-        }
     }
 }
 

@@ -160,8 +160,8 @@ impl RunningNode {
 
 /// Aborts the process if the Raft listener ends while Raft still runs.
 ///
-/// The other nodes would treat the closed listener as proof that this process has ended, and ignore the lease
-/// of this leader. Only ending the process makes that proof true.
+/// The other nodes would treat the closed listener as proof that this process has ended, and could never
+/// connect to it again. Only ending the process makes that proof true.
 async fn guard_listener(
     mut server: JoinHandle<Result<(), tonic::transport::Error>>,
     stop_serving: CancellationToken,

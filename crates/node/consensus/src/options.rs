@@ -28,8 +28,8 @@ pub struct Options {
     /// Heartbeat interval and election timeouts.
     pub timing: Timing,
     /// Replaces a leader at once if it refuses the connections of a quorum. Disable this if a proxy or
-    /// firewall between the masters may refuse connections to a running master, and reads must never be
-    /// stale.
+    /// firewall between the masters may refuse connections to a running master, which causes needless
+    /// elections.
     pub crash_detector: bool,
     /// Thresholds for snapshots and for purging the log.
     pub compaction: Compaction,
@@ -88,11 +88,11 @@ impl Options {
 pub struct Timing {
     /// Interval between two heartbeats.
     pub heartbeat: Duration,
-    /// Minimum time between the end of an unresponsive leader's lease and an election. Each election uses a
-    /// random time between the minimum and the maximum.
+    /// Minimum time between the moment at which the leader counts as silent and an election. Each election
+    /// uses a random time between the minimum and the maximum.
     pub election_min: Duration,
-    /// Maximum time between the end of the lease and an election. Also the time after a heartbeat of the
-    /// leader for which this node refuses all candidates.
+    /// Time without a heartbeat after which the leader counts as silent. Until then, this node refuses all
+    /// candidates. Also the maximum time from then until an election.
     pub election_max: Duration,
 }
 

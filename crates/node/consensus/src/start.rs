@@ -319,7 +319,7 @@ impl Node {
             snapshots: stored.snapshots.clone(),
             applied: self.applied.clone(),
             health_tracker: HealthTracker::new(options.timing),
-            lease: options.timing.election_max,
+            election_max: options.timing.election_max,
             election: self.election.clone(),
             transferring: Default::default(),
             dialer: self.dialer.clone(),
@@ -574,7 +574,7 @@ fn config(options: &Options) -> Result<Config, StartError> {
     let config = Config {
         cluster_name: "mesarch".into(),
         // The module `election` has the timers. openraft uses these three times only as the timeouts of empty
-        // appends and of votes, and as an upper bound of the lease.
+        // appends, votes and reads, and as its own limits for the silence of a leader and of a quorum.
         enable_tick: false,
         enable_elect: false,
         heartbeat_interval: request_timeout,

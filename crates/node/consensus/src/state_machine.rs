@@ -145,7 +145,6 @@ impl Applier {
     }
 }
 
-/// Returns the voters of `membership`: one set, or two sets during a membership change.
 fn voters(membership: &StoredMembership) -> Voters {
     let sets = membership.membership().get_joint_config();
     sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect()

@@ -149,12 +149,12 @@ pub struct Options {
     /// Interval between the heartbeats of a master
     #[arg(long = "heartbeat", default_value = format_exact(Timing::default().heartbeat.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TUNING)]
     pub heartbeat_ms: u64,
-    /// Minimum delay between the end of the leader's lease and an election. Slow networks and disks extend
-    /// all timeouts of elections by themselves. Until a master has known a leader, it uses the default
+    /// Minimum delay of an election after the leader counts as silent. Slow networks and disks extend all
+    /// timeouts of elections by themselves. Until a master has known a leader, it uses the default
     #[arg(long = "election-min", default_value = format_exact(Timing::default().election_min.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TUNING)]
     pub election_min_ms: u64,
-    /// Maximum delay between the end of the leader's lease and an election; also the time after the leader's
-    /// heartbeat for which this master refuses all candidates
+    /// Time without a heartbeat after which the leader counts as silent, and this master accepts candidates;
+    /// also the maximum delay of an election after that
     #[arg(long = "election-max", default_value = format_exact(Timing::default().election_max.as_millis() as u64, UnitStyle::Mesos), value_name = "TIME", value_parser = parse_ms, help_heading = TUNING)]
     pub election_max_ms: u64,
     /// Number of log entries between two snapshots, 10 to 1000000; a fifth of them is kept in the log for

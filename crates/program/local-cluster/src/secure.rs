@@ -54,7 +54,7 @@ pub async fn start(
         let report = operator.get_json("/v1/members").await.ok()?;
         let members = report["members"].as_array()?;
         let is_done = members.iter().filter(|member| member["role"] != "learner").count() == voters;
-        (is_done && report["changing"] == false).then_some(())
+        is_done.then_some(())
     })
     .await?;
     Ok(operator.access().clone())

@@ -33,8 +33,6 @@ pub struct RequestContext {
 /// Consistency level of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consistency {
-    /// The leader's state, while it holds the leader lease.
-    Lease,
     /// The leader's state, including everything that was committed before the request.
     Linearizable,
     /// The state of any master.
@@ -80,11 +78,11 @@ impl Consistency {
         Self::named(level.as_ref().map(|(_, level)| &**level))
     }
 
-    /// Returns the level with this name, `Lease` if no name is given, and `None` if the name is unknown.
+    /// Returns the level with this name, `Linearizable` without a name, and `None` if the name is unknown.
     fn named(name: Option<&str>) -> Option<Self> {
         match name {
-            None | Some("lease") => Some(Self::Lease),
-            Some("linearizable") => Some(Self::Linearizable),
+            // Clients of version 0.1 may ask for `lease`, which promised less.
+            None | Some("linearizable" | "lease") => Some(Self::Linearizable),
             Some("stale") => Some(Self::Stale),
             Some(_) => None,
         }
@@ -112,9 +110,9 @@ mod tests {
             RequestContext::of(&request, id, client, Caller::unrestricted(), bodies).unwrap().consistency
         };
         for (uri, expect) in [
-            ("/state", Some(Consistency::Lease)),
-            ("/state?a=b", Some(Consistency::Lease)),
-            ("/state?consistency=lease", Some(Consistency::Lease)),
+            ("/state", Some(Consistency::Linearizable)),
+            ("/state?a=b", Some(Consistency::Linearizable)),
+            ("/state?consistency=lease", Some(Consistency::Linearizable)),
             ("/state?a=b&consistency=stale", Some(Consistency::Stale)),
             ("/state?consistency=linearizable", Some(Consistency::Linearizable)),
             ("/state?consistency=stale&consistency=linearizable", Some(Consistency::Linearizable)),
@@ -124,6 +122,9 @@ mod tests {
             assert_eq!(level(uri, Some("stale")), expect, "{uri}");
         }
         assert_eq!(level("/mesarch.v1.api.Operator/Submit", Some("stale")), Some(Consistency::Stale));
-        assert_eq!(level("/mesarch.v1.api.Operator/Submit?consistency=x", None), Some(Consistency::Lease));
+        assert_eq!(
+            level("/mesarch.v1.api.Operator/Submit?consistency=x", None),
+            Some(Consistency::Linearizable)
+        );
     }
 }

@@ -41,12 +41,11 @@ const fn bug(fault: &'static str, workload: &'static str, nemesis: &'static str)
     Bug { fault, workload, nemesis, seconds: SECONDS, also: &[] }
 }
 
-const BUGS: [Bug; 20] = [
+const BUGS: [Bug; 19] = [
     bug("", "launch", "kill-leader"),
     bug("ack-before-sync", "register", "kill-all"),
     bug("sync-skipped", "register", "power-loss-all"),
     bug("vote-unsaved", "register", "kill-all"),
-    Bug { also: &["--reads", "lease"], ..bug("lease-ignored", "register", "isolate-leader") },
     bug("barrier-ignored", "register", "isolate-leader"),
     bug("answer-before-commit", "launch", "isolate-leader"),
     bug("quota-at-the-edge", "register", "none"),

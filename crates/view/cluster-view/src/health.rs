@@ -21,7 +21,7 @@ pub struct Health {
     pub failures_tolerated: Option<u32>,
     /// The zones of which any one can still fail. Empty if the leader has not answered.
     pub zones_tolerated: BTreeSet<String>,
-    /// True while a change of the members is in progress.
+    /// Always false. Followers of version 0.1 cannot parse the leader's report without this field.
     pub is_changing_members: bool,
     /// The members, by node id.
     pub members: Vec<Member>,

@@ -323,7 +323,7 @@ impl FaultContext<'_> {
 
         let after = wait_for("an operation after a fault", async || {
             for (_, master) in &masters {
-                let answer = client::post(self.cluster.access(), master, "?consistency=linearizable", &call);
+                let answer = client::post(self.cluster.access(), master, "", &call);
                 if let Answer::Done(_) = answer.await {
                     return Some(since.elapsed());
                 }

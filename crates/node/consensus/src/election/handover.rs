@@ -221,8 +221,8 @@ impl Supervisor {
         }
     }
 
-    /// Lets the leader send an empty append after each heartbeat interval, for its lease and the commit
-    /// index. `asked_at` has the time since which Raft has not responded.
+    /// Lets the leader send an empty append after each heartbeat interval, for the commit index and the
+    /// staleness. `asked_at` has the time since which Raft has not responded.
     async fn tick_raft(&self, asked_at: &Mutex<Option<Instant>>) {
         let RaftControl { raft, election, .. } = &*self.control;
         let mut ticks = aligned_ticks(election, self.heartbeat);

@@ -8,14 +8,13 @@
 //! |---|---|
 //! | [`heartbeats`] | Every member sends heartbeats to every other one, on a connection that stays open. They never wait for a disk. They measure the round trip, and carry the sender's [`Vitals`](mesarch_consensus_core::handover::Vitals), its claim to lead, and the voters that it does not [reach](mesarch_consensus_core::reachability) |
 //! | [`crash_detector`] | Notices within milliseconds that the process of a member has ended |
-//! | [`state`] | The rules, without I/O: when this node votes, when it runs for election, and which lease it promises |
+//! | [`state`] | The rules, without I/O: when this node votes, and when it runs for election |
 //! | [`campaign`] | Runs for election: first a pre-vote, then Raft's vote |
 //! | [`handover`] | Measures the vitals, and hands the leadership over if this node cannot work |
 //!
-//! The safety of the log depends on none of this: openraft applies its rules for terms and logs to every
-//! vote. Reads that use the leader lease do depend on it. A voter states in its answer to each append for how
-//! long it will refuse all candidates, and the leader trusts its lease no longer. Masters can therefore have
-//! different timeouts.
+//! The safety of the log and of reads depends on none of this: openraft applies its rules for terms and logs
+//! to every vote, and a quorum confirms every linearizable read. Masters can therefore have different
+//! timeouts.
 
 pub(crate) mod campaign;
 pub(crate) mod crash_detector;

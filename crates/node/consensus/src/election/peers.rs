@@ -18,7 +18,8 @@ const ROUND_TRIP_STEP: Duration = Duration::from_millis(10);
 /// Number of round trips for a new connection and its first request.
 const CONNECT_ROUND_TRIPS: u32 = 4;
 
-/// Sets of voters. There are two during a membership change, and a quorum needs a majority of each.
+/// Sets of voters, as Raft reports them. A quorum needs a majority of each. Our changes of the membership
+/// never create a second set.
 pub(crate) type Voters = Vec<BTreeSet<u64>>;
 
 /// Returns true if the nodes for which `agrees` is true form a quorum.

@@ -1,7 +1,7 @@
 //! The rules of elections on one node, without I/O. The current time is an argument.
 //!
-//! - A voter refuses all candidates for one lease after each heartbeat of a leader. It stops earlier if this
-//!   leader resigns, or if its process has ended.
+//! - A voter refuses all candidates for `election_max` after each heartbeat of a leader. It stops earlier if
+//!   this leader resigns, or if its process has ended.
 //! - A leader claims its leadership in heartbeats only while a quorum answers them.
 //! - Every election begins with a pre-vote, which changes no term. One node alone can therefore not depose a
 //!   leader.
@@ -25,9 +25,6 @@ use super::peers::{Answer, Peers, Voters, is_quorum, lowest_of_quorum};
 use crate::options::Timing;
 use crate::status::Annotations;
 
-/// Longest lease that a voter promises. A voter refuses all candidates for this time after its start, so that
-/// the promises of its last process hold even if its settings have changed.
-const PROMISE_MAX: Duration = Duration::from_millis(500);
 /// Time between the candidacies of two followers of a crashed leader, in addition to one round trip.
 ///
 /// A pre-vote rarely takes longer, even while the clients and agents of the dead leader reconnect and load
@@ -63,7 +60,7 @@ pub(crate) enum Claim {
     #[default]
     None,
     Leads,
-    /// The sender has given up its lease, and asks this voter to run for election.
+    /// The sender has resigned, and asks this voter to run for election.
     Resigns(u64),
 }
 
@@ -97,8 +94,8 @@ struct Leader {
     term: u64,
     node: u64,
     /// End of the time in which this node refuses candidates.
-    lease_ends: Instant,
-    /// The successor of a leader that has resigned at `lease_ends`.
+    expires_at: Instant,
+    /// The successor of a leader that has resigned at `expires_at`.
     successor: Option<u64>,
     /// The trouble because of which it has resigned.
     trouble: Option<Trouble>,
@@ -153,9 +150,6 @@ pub(crate) struct ElectionState {
     /// The newest term in which another node has claimed to lead, and this node.
     newest_claim: Option<(u64, u64)>,
     handover: Option<Handover>,
-    /// Leases of lower terms are neither promised nor trusted: this node may have voted for a later leader,
-    /// or has resigned.
-    leases_from: u64,
     candidacy: Candidacy,
     /// Start of the election, of any node, that may still be under way.
     election_began: Option<Instant>,
@@ -181,7 +175,7 @@ impl ElectionState {
         vote: Option<(u64, u64)>,
         now: Instant,
     ) -> Self {
-        let lease_ends = now + timing.election_max.max(PROMISE_MAX);
+        // This process has not heard the leader yet, and therefore refuses no candidate.
         let leader = vote.filter(|(_, node)| *node != me);
         Self {
             me,
@@ -202,13 +196,12 @@ impl ElectionState {
             leader: leader.map(|(term, node)| Leader {
                 term,
                 node,
-                lease_ends,
+                expires_at: now,
                 successor: None,
                 trouble: None,
             }),
             newest_claim: None,
             handover: None,
-            leases_from: 0,
             candidacy: Candidacy::None,
             election_began: None,
             has_deferred: false,
@@ -273,7 +266,7 @@ impl ElectionState {
             (Claim::Resigns(successor), Some(leader))
                 if leader.term == term && leader.successor != Some(successor) =>
             {
-                leader.lease_ends = now;
+                leader.expires_at = now;
                 leader.successor = Some(successor);
                 leader.trouble = heartbeat.trouble;
             }
@@ -282,10 +275,8 @@ impl ElectionState {
     }
 
     fn follow(&mut self, term: u64, node: u64, now: Instant) {
-        // A lease that was promised in this term is not shortened.
-        let promised = self.leader.filter(|known| known.term == term).map_or(now, |known| known.lease_ends);
-        let lease_ends = promised.max(now + self.timing.election_max);
-        self.leader = Some(Leader { term, node, lease_ends, successor: None, trouble: None });
+        let expires_at = now + self.timing.election_max;
+        self.leader = Some(Leader { term, node, expires_at, successor: None, trouble: None });
         self.end_election();
     }
 
@@ -366,39 +357,19 @@ impl ElectionState {
         self.handover.is_none() && self.has_quorum(now)
     }
 
-    /// Returns true if this node may rely on the leases that voters have promised in `term`.
-    pub(crate) fn trusts_lease(&self, term: u64) -> bool {
-        term >= self.leases_from
-    }
-
     /// Advances a handover of the leadership in `term`, or ends it. Has no effect if this term is over.
     pub(crate) fn set_handover(&mut self, term: u64, handover: Option<Handover>) {
-        if (self.raft.term, self.raft.leader) != (term, Some(self.me)) {
-            return;
+        if (self.raft.term, self.raft.leader) == (term, Some(self.me)) {
+            self.handover = handover;
         }
-
-        if matches!(handover, Some(Handover::Resigned(_))) {
-            // The resignation can reach a voter at any later time, so this also holds if the handover fails.
-            self.leases_from = self.leases_from.max(term + 1);
-        }
-        self.handover = handover;
     }
 
     // The voter.
 
-    /// Returns the time for which this node promises the leader of `term` to refuse all candidates.
-    pub(crate) fn promise(&self, term: u64, now: Instant) -> Duration {
-        let Some(leader) = self.leader else { return Duration::ZERO };
-        if leader.term != term || !self.trusts_lease(term) || !self.has_leader(now) {
-            return Duration::ZERO;
-        }
-        leader.lease_ends.duration_since(now).min(PROMISE_MAX)
-    }
-
     /// Returns true if this node refuses all candidates, because it has a leader or is one.
     pub(crate) fn has_leader(&self, now: Instant) -> bool {
         match self.leader {
-            Some(leader) => now < leader.lease_ends && self.crashed_at(leader).is_none(),
+            Some(leader) => now < leader.expires_at && self.crashed_at(leader).is_none(),
             None => self.claim(now) == Claim::Leads,
         }
     }
@@ -456,7 +427,6 @@ impl ElectionState {
             return false;
         }
 
-        self.leases_from = self.leases_from.max(term);
         if term > self.raft.term {
             self.election_began = Some(now);
         }
@@ -493,11 +463,11 @@ impl ElectionState {
         let due = match self.leader {
             _ if self.is_outrun => now,
             None => self.changed_at + timeout,
-            Some(leader) if leader.successor == Some(self.me) => leader.lease_ends,
+            Some(leader) if leader.successor == Some(self.me) => leader.expires_at,
             Some(leader) => {
                 let round_trip = self.peers.round_trip(leader.node);
                 let after_crash = self.crashed_at(leader).map(|at| at + self.rank_wait(round_trip, now));
-                let after_silence = leader.lease_ends + timeout + 2 * round_trip;
+                let after_silence = leader.expires_at + timeout + 2 * round_trip;
                 after_crash.map_or(after_silence, |after_crash| after_crash.min(after_silence))
             }
         };

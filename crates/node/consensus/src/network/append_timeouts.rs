@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::APPEND_RATE;
-use super::leader_lease::LeaseRequest;
+use super::quorum_acks::SentAppend;
 
 /// The appends of one stream that are sent but not answered yet.
 pub(crate) struct InFlightAppends {
@@ -18,7 +18,7 @@ pub(crate) struct InFlightAppends {
 
 #[derive(Clone, Copy, PartialEq)]
 struct Sent {
-    lease_request: LeaseRequest,
+    append: SentAppend,
     timeout: Duration,
     /// Start of the timeout: the time of sending, or that of the previous answer if it is later.
     since: Instant,
@@ -31,20 +31,20 @@ impl InFlightAppends {
 
     /// Records that an append with `bytes` bytes of entries was sent. Its deadline includes the time to
     /// transfer these entries.
-    pub(crate) fn sent(&self, lease_request: LeaseRequest, bytes: u64) {
+    pub(crate) fn sent(&self, append: SentAppend, bytes: u64) {
         let timeout = self.deadline + Duration::from_millis(bytes * 1000 / APPEND_RATE);
-        self.sent.lock().push_back(Sent { lease_request, timeout, since: Instant::now() });
+        self.sent.lock().push_back(Sent { append, timeout, since: Instant::now() });
     }
 
     /// Removes and returns the oldest unanswered append. Answers arrive in the order of the appends, so the
     /// next answer belongs to it.
-    pub(crate) fn answered(&self) -> Option<LeaseRequest> {
+    pub(crate) fn answered(&self) -> Option<SentAppend> {
         let mut sent = self.sent.lock();
         let answered = sent.pop_front()?;
         if let Some(next) = sent.front_mut() {
             next.since = Instant::now();
         }
-        Some(answered.lease_request)
+        Some(answered.append)
     }
 
     /// Waits until the deadline of an append has passed. Never returns while the stream is idle.

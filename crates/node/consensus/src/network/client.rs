@@ -35,9 +35,9 @@ use super::convert::{
     MessageError, append_reply_of, digests_of, disks_of, heartbeat_of, level_of, ms_of, to_append,
     to_digests, to_disks, to_heartbeat, to_vote, to_vote_request, vote_of, vote_reply_of,
 };
-use super::leader_lease::QuorumLease;
 use super::link::Link;
 use super::peer_verifier::{PeerVerifier, Refusal};
+use super::quorum_acks::QuorumAcks;
 use super::snapshot_transfers::{SnapshotTransfers, next_part};
 use super::transport::Transport;
 use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_STALL_MAX};
@@ -105,7 +105,7 @@ pub(crate) struct Dialer {
     pub(crate) moves: Moves,
     /// Runs the tasks of all connections, whichever thread uses a link first.
     runtime: tokio::runtime::Handle,
-    pub(crate) lease: QuorumLease,
+    pub(crate) acks: QuorumAcks,
     pub(crate) transfers: SnapshotTransfers,
     pub(crate) throttle: ApplyLagThrottle,
 }
@@ -120,7 +120,7 @@ impl Dialer {
             former: Arc::default(),
             moves: Moves::default(),
             runtime: tokio::runtime::Handle::current(),
-            lease: QuorumLease::default(),
+            acks: QuorumAcks::default(),
             transfers: SnapshotTransfers::default(),
             throttle: ApplyLagThrottle::default(),
         }
@@ -179,7 +179,7 @@ impl Dialer {
             verifier: self.verifier.clone(),
             control: link.control.clone(),
             channel: channel(link),
-            lease: self.lease.clone(),
+            acks: self.acks.clone(),
             transfers: self.transfers.clone(),
             throttle: self.throttle.clone(),
             is_for_empty_appends: false,
@@ -212,7 +212,7 @@ pub(crate) struct Peer {
     channel: Channel,
     /// The connection for votes.
     control: Channel,
-    lease: QuorumLease,
+    acks: QuorumAcks,
     transfers: SnapshotTransfers,
     throttle: ApplyLagThrottle,
     is_for_empty_appends: bool,
@@ -282,13 +282,12 @@ impl Peer {
     ) -> Result<AppendResult<Types>, CallError> {
         let mut client = self.client();
         let message = self.verifier.request(self.id, to_append(request))?;
-        let lease_request = self.lease.ask(request.vote.leader_id.term);
+        let append = self.acks.register(request.vote.leader_id.term);
         let reply = self.answer(option.hard_ttl(), client.append(message)).await?;
 
-        let lease = ms_of(reply.lease_ms);
         let reply = append_reply_of(reply)?;
         if !matches!(reply, Err(AppendError::HigherVote(_))) {
-            self.lease.grant(self.id, lease_request, lease);
+            self.acks.acknowledge(self.id, append);
         }
         Ok(reply)
     }
@@ -318,10 +317,10 @@ impl Peer {
     {
         let unanswered = Arc::new(InFlightAppends::new(APPEND_DEADLINE));
         let in_flight = unanswered.clone();
-        let quorum_lease = self.lease.clone();
+        let acks = self.acks.clone();
         let requests = input.map(move |request| {
-            let lease_request = quorum_lease.ask(request.vote.leader_id.term);
-            in_flight.sent(lease_request, request.entries.iter().map(entry_bytes).sum());
+            let append = acks.register(request.vote.leader_id.term);
+            in_flight.sent(append, request.entries.iter().map(entry_bytes).sum());
             to_append(&request)
         });
 
@@ -329,10 +328,10 @@ impl Peer {
         let message = self.verifier.request(self.id, requests)?;
         let replies = self.answer(option.hard_ttl(), client.stream_append(message)).await?;
 
-        let lease = self.lease.clone();
+        let acks = self.acks.clone();
         let throttle = self.throttle.clone();
         let verifier = self.verifier.clone();
-        let answers = Answers { replies, unanswered, from: self.id, verifier, lease, throttle };
+        let answers = Answers { replies, unanswered, from: self.id, verifier, acks, throttle };
         Ok(Box::pin(stream::unfold(Some(answers), next_reply)))
     }
 
@@ -424,7 +423,7 @@ struct Answers {
     unanswered: Arc<InFlightAppends>,
     from: u64,
     verifier: PeerVerifier,
-    lease: QuorumLease,
+    acks: QuorumAcks,
     throttle: ApplyLagThrottle,
 }
 
@@ -438,18 +437,17 @@ async fn next_reply(
         () = answers.unanswered.overdue() => Err(CallError::Deadline),
     };
 
-    let lease_request = answers.unanswered.answered();
+    let append = answers.unanswered.answered();
     if let Ok(reply) = &reply {
         answers.throttle.note(answers.from, ms_of(reply.behind_ms));
     }
 
-    let lease = reply.as_ref().map_or(Duration::ZERO, |reply| ms_of(reply.lease_ms));
     match reply.and_then(|reply| Ok(append_reply_of(reply)?)) {
         Ok(result) => {
             if !matches!(result, Err(AppendError::HigherVote(_)))
-                && let Some(lease_request) = lease_request
+                && let Some(append) = append
             {
-                answers.lease.grant(answers.from, lease_request, lease);
+                answers.acks.acknowledge(answers.from, append);
             }
 
             match &result {

@@ -147,7 +147,7 @@ pub(crate) fn vote_reply_of(reply: pb::VoteReply) -> Result<VoteResponse<Types>,
     Ok(VoteResponse::new(vote_of(reply.vote)?, reply.last.map(log_id_of), reply.granted))
 }
 
-pub(crate) fn to_ms(time: Duration) -> u32 {
+fn to_ms(time: Duration) -> u32 {
     u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
 }
 

@@ -100,7 +100,7 @@ impl Drop for AcceptedConnections {
 /// Aborts the process if the thread panics.
 ///
 /// If the listener closed while Raft still runs, the other masters would take this process for dead and
-/// ignore its leader lease.
+/// could never connect to it again.
 struct AbortOnPanic;
 
 impl Drop for AbortOnPanic {

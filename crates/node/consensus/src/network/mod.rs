@@ -11,15 +11,16 @@
 
 mod admission;
 mod append_timeouts;
+mod boot_instant;
 pub(crate) mod client;
 mod connection;
 pub(crate) mod convert;
 mod handshakes;
-pub(crate) mod leader_lease;
 pub(crate) mod link;
 #[cfg(not(feature = "turmoil"))]
 mod listener;
 pub(crate) mod peer_verifier;
+pub(crate) mod quorum_acks;
 pub(crate) mod rollback_guard;
 pub(crate) mod server;
 mod snapshot_transfers;

@@ -21,13 +21,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::admission::{Admission, Sender};
+use super::boot_instant::BootInstant;
 use super::connection::Connection;
 use super::convert::{
     MessageError, append_of, digests_of, disks_of, heartbeat_of, to_append_reply, to_digests, to_disks,
-    to_heartbeat, to_ms, to_vote, to_vote_reply, vote_of, vote_request_of,
+    to_heartbeat, to_vote, to_vote_reply, vote_of, vote_request_of,
 };
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
-use super::leader_lease::LeaseTime;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::rollback_guard::RollbackGuard;
 use super::staleness::StalenessTracker;
@@ -162,7 +162,6 @@ impl RaftService for Service {
         let (arrivals_sender, mut arrivals) = mpsc::channel(UNANSWERED_MAX);
         let raft = self.raft.clone();
         let verifier = self.verifier.clone();
-        let election = self.election.clone();
         let appends = request.into_inner().scan((), move |(), message| {
             let append = match check_append(&sender, &raft, &verifier, message) {
                 Ok(append) => append,
@@ -174,7 +173,7 @@ impl RaftService for Service {
 
             // End the stream if its answers are no longer read, or if there are more than `UNANSWERED_MAX`
             // unanswered appends.
-            if arrivals_sender.try_send(Arrival::of(&append, &election)).is_err() {
+            if arrivals_sender.try_send(Arrival::of(&append)).is_err() {
                 return future::ready(None);
             }
             future::ready(Some(append))
@@ -188,10 +187,7 @@ impl RaftService for Service {
                 if result.is_ok() {
                     staleness.note(arrival.committed, arrival.at);
                 }
-                Ok(pb::AppendReply {
-                    lease_ms: arrival.lease_ms,
-                    ..to_append_reply(&result, staleness.behind())
-                })
+                Ok(to_append_reply(&result, staleness.behind()))
             });
         Ok(Response::new(Box::pin(replies)))
     }
@@ -201,12 +197,12 @@ impl RaftService for Service {
         let append = append_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&append.vote)?;
 
-        let Arrival { committed, at, lease_ms } = Arrival::of(&append, &self.election);
+        let Arrival { committed, at } = Arrival::of(&append);
         let answer = with_deadline(self.raft.append_entries(append)).await?.map_err(unavailable)?;
         if answer.is_ok() {
             self.staleness.note(committed, at);
         }
-        Ok(Response::new(pb::AppendReply { lease_ms, ..to_append_reply(&answer, self.staleness.behind()) }))
+        Ok(Response::new(to_append_reply(&answer, self.staleness.behind())))
     }
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteReply>, Status> {
@@ -222,8 +218,9 @@ impl RaftService for Service {
             return Ok(self.vote_reply(false));
         }
 
-        // The lease is checked above. openraft has its own, which is much longer, and skips it only if the
-        // leader that this node follows has asked for the election. The metrics may show an earlier one.
+        // openraft also refuses candidates after a message of its leader, and for much longer. It skips that
+        // check only if the leader that this node follows has asked for the election. The metrics may show an
+        // earlier leader.
         let followed = self.raft.with_raft_state(|state| *state.vote_ref());
         vote.leadership_transfer_from = Some(with_deadline(followed).await?.map_err(unavailable)?);
 
@@ -302,15 +299,12 @@ impl RaftService for Service {
 struct Arrival {
     /// The leader's commit index.
     committed: u64,
-    at: LeaseTime,
-    /// The lease that this node promises.
-    lease_ms: u32,
+    at: BootInstant,
 }
 
 impl Arrival {
-    fn of(append: &AppendEntriesRequest<Types>, election: &Election) -> Self {
-        let lease_ms = to_ms(election.borrow().promise(append.vote.leader_id.term, Instant::now()));
-        Self { committed: append.leader_commit.map_or(0, |id| id.index), at: LeaseTime::now(), lease_ms }
+    fn of(append: &AppendEntriesRequest<Types>) -> Self {
+        Self { committed: append.leader_commit.map_or(0, |id| id.index), at: BootInstant::now() }
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::leader_lease::LeaseTime;
+use super::boot_instant::BootInstant;
 
 /// Commit indexes that arrive within this time are stored as one.
 const SAME_TIME: Duration = Duration::from_millis(10);
@@ -32,10 +32,10 @@ struct Inner {
 #[derive(Debug, Default)]
 struct CommitHistory {
     /// Arrival time of the newest commit index that is completely applied; `None` if there is none yet.
-    fresh: Option<LeaseTime>,
+    fresh: Option<BootInstant>,
     /// Commit indexes that are not applied yet, with their arrival times, oldest first. Commit indexes that
     /// arrived within [`SAME_TIME`] share one element, with the first arrival time and the last index.
-    open: VecDeque<(u64, LeaseTime)>,
+    open: VecDeque<(u64, BootInstant)>,
     /// Highest reported commit index. A lower one comes from a delayed message and says nothing about the
     /// present.
     highest: u64,
@@ -59,7 +59,7 @@ impl StalenessTracker {
     }
 
     /// Records that an accepted append with the commit index `committed` arrived at the time `at`.
-    pub(crate) fn note(&self, committed: u64, at: LeaseTime) {
+    pub(crate) fn note(&self, committed: u64, at: BootInstant) {
         let mut memory = self.0.memory.lock();
         if committed < memory.highest {
             return;
@@ -81,10 +81,10 @@ impl StalenessTracker {
     /// Returns the time for which this node may have missed committed entries; `None` if it has not heard
     /// from a leader yet.
     pub(crate) fn staleness(&self) -> Option<Duration> {
-        self.staleness_at(LeaseTime::now())
+        self.staleness_at(BootInstant::now())
     }
 
-    fn staleness_at(&self, now: LeaseTime) -> Option<Duration> {
+    fn staleness_at(&self, now: BootInstant) -> Option<Duration> {
         let mut memory = self.0.memory.lock();
         memory.settle(self.applied());
         memory.fresh.map(|fresh| now.since(fresh))
@@ -93,10 +93,10 @@ impl StalenessTracker {
     /// Returns the waiting time of the oldest entry that this node knows to be committed but has not applied
     /// yet; zero if there is no such entry.
     pub(crate) fn behind(&self) -> Duration {
-        self.behind_at(LeaseTime::now())
+        self.behind_at(BootInstant::now())
     }
 
-    fn behind_at(&self, now: LeaseTime) -> Duration {
+    fn behind_at(&self, now: BootInstant) -> Duration {
         let mut memory = self.0.memory.lock();
         memory.settle(self.applied());
         memory.open.front().map_or(Duration::ZERO, |(_, at)| now.since(*at))
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn a_node_that_applies_nothing_keeps_a_bounded_history() {
         let staleness = StalenessTracker::new(watch::channel(0).1);
-        let began = LeaseTime::now();
+        let began = BootInstant::now();
         for index in 1..=2 * OPEN_MAX as u64 {
             staleness.note(index, began.after(Duration::from_secs(index), Duration::ZERO));
         }
@@ -125,7 +125,7 @@ mod tests {
     fn staleness_counts_from_the_newest_fully_applied_message() {
         let (apply, applied) = watch::channel(0);
         let staleness = StalenessTracker::new(applied);
-        let began = LeaseTime::now();
+        let began = BootInstant::now();
         let at = |ms: u64| began.after(Duration::from_millis(ms), Duration::ZERO);
         let check = |now: u64, expect: Option<u64>| {
             assert_eq!(staleness.staleness_at(at(now)), expect.map(Duration::from_millis), "at {now}");
@@ -155,7 +155,7 @@ mod tests {
     fn a_state_ages_while_the_machine_is_suspended() {
         let (_apply, applied) = watch::channel(0);
         let staleness = StalenessTracker::new(applied);
-        let began = LeaseTime::now();
+        let began = BootInstant::now();
         staleness.note(0, began);
         let awake = Duration::from_secs(1);
         let suspended = Duration::from_secs(3600);
@@ -166,7 +166,7 @@ mod tests {
     fn a_node_lags_while_it_has_committed_entries_to_apply() {
         let (apply, applied) = watch::channel(0);
         let staleness = StalenessTracker::new(applied);
-        let began = LeaseTime::now();
+        let began = BootInstant::now();
         let at = |ms: u64| began.after(Duration::from_millis(ms), Duration::ZERO);
         let behind = |now: u64| staleness.behind_at(at(now)).as_millis();
         staleness.note(0, at(0));

@@ -32,7 +32,6 @@ async fn three_nodes_agree_on_commands_and_their_order() {
     }
     cluster.all_settled(&(0..2_000).collect::<Vec<_>>()).await;
     handle.read_barrier().await.unwrap();
-    handle.lease_read().await.unwrap();
     assert!(handle.applied_index() > 0);
     let follower = cluster.handle(leader % 3 + 1);
     assert_eq!(follower.read_barrier().await, Err(ReadError::NotLeader { leader: Some(NodeId(leader)) }));
@@ -222,26 +221,21 @@ async fn commands_commit_after_the_leader_regains_its_quorum() {
     cluster.halt_all().await;
 }
 
-/// The leader still leads its term, but its lease has expired.
+/// The leader still leads its term, but has lost its quorum.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn an_isolated_leader_reports_lost_commands() {
     let mut cluster = Cluster::start_wired(3, plain).await;
-    // A leader that has not got its first lease yet would look as if its lease had ended.
+    // A leader that no quorum has answered yet would look as if it had lost its quorum.
     cluster.commit(1).await;
     let (leader, term) = cluster.leader().await;
     let handle = cluster.handle(leader).clone();
     for id in 1..=3 {
         cluster.connect(id, false).await;
     }
-    // Commands that were appended before the end of the lease stay in the log, so they do not count as lost
-    // yet.
-    let lease_over = async {
-        while handle.lease_read().await.is_ok() {
-            sleep(Duration::from_millis(10)).await;
-        }
-    };
-    timeout(PATIENCE, lease_over).await.unwrap();
+    // Commands that are appended before the leader notices the loss stay in the log, so they do not count as
+    // lost yet. A read fails when the leader notices it.
+    assert_eq!(handle.read_barrier().await, Err(ReadError::NoQuorum));
     let mut losses = handle.losses();
     for (options, results) in [(ProposeOptions::default(), false), (PROMISED, true)] {
         let given_up = handle.propose_in(options, term, command(1)).await.unwrap();

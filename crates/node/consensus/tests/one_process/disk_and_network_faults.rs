@@ -270,7 +270,6 @@ async fn an_isolated_leader_rejects_reads_and_later_follows() {
     cluster.connect(old, false).await;
     cluster.commit_but(Some(old), 2).await;
     assert!(cluster.handle(old).read_barrier().await.is_err(), "it answers no read that may be stale");
-    assert!(cluster.handle(old).lease_read().await.is_err(), "nor by a lease, which has ended");
     assert_eq!(cluster.handle(old).fatal().reason(), None, "it runs on");
     cluster.connect(old, true).await;
     cluster.commit(3).await;

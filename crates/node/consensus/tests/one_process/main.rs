@@ -11,6 +11,7 @@ mod disk_and_network_faults;
 mod faults;
 mod large;
 mod members;
+mod reads;
 mod sick_nodes;
 mod support;
 mod wire;

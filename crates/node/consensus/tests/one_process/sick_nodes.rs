@@ -61,7 +61,7 @@ async fn a_node_that_is_cut_off_for_a_long_time_starts_no_term() {
     let (leader, term) = settled(&cluster).await;
     let [follower, _] = others(leader);
 
-    // openraft's own timer would start an election after its lease and its timeout, which are 15 s each.
+    // openraft's own timer would start an election after two timeouts of 15 s each.
     cluster.connect(follower, false).await;
     sleep(Duration::from_secs(32)).await;
 
@@ -84,8 +84,8 @@ async fn a_node_whose_connections_are_refused_starts_no_term() {
     cluster.halt_all().await;
 }
 
-/// Node 1 has a lease of four seconds, and the others elect a leader after less than one.
-fn long_lease_on_node_1(options: &mut Options) {
+/// Node 1 notices the loss of its quorum after four seconds, and the others elect a leader after one.
+fn long_timeouts_on_node_1(options: &mut Options) {
     production_timers(options);
     if options.node_id == NodeId(1) {
         options.timing = Timing { heartbeat: ms(100), election_min: ms(2000), election_max: ms(4000) };
@@ -94,8 +94,8 @@ fn long_lease_on_node_1(options: &mut Options) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
-async fn a_leader_trusts_its_lease_no_longer_than_its_voters() {
-    let mut cluster = Cluster::start_wired(3, long_lease_on_node_1).await;
+async fn a_leader_with_longer_timeouts_than_its_voters_answers_no_stale_read() {
+    let mut cluster = Cluster::start_wired(3, long_timeouts_on_node_1).await;
     let (leader, _) = settled(&cluster).await;
     if leader != 1 {
         cluster.handle(leader).transfer(Some(NodeId(1))).await.unwrap();
@@ -103,7 +103,7 @@ async fn a_leader_trusts_its_lease_no_longer_than_its_voters() {
     cluster.commit(1).await;
     cluster.connect(1, false).await;
     cluster.commit_but(Some(1), 2).await;
-    assert!(cluster.handle(1).lease_read().await.is_err(), "this read would miss the last command");
+    assert!(cluster.handle(1).read_barrier().await.is_err(), "this read would miss the last command");
     cluster.halt_all().await;
 }
 
@@ -318,7 +318,6 @@ mod long {
         let speed = Speed { delay: ms(150), ..Speed::FAST };
         let cluster = Cluster::plan(3, production_timers).await.boot_over(Some(speed)).await;
         let (leader, term) = settled(&cluster).await;
-        cluster.handle(leader).lease_read().await.unwrap();
         cluster.handle(leader).read_barrier().await.unwrap();
         assert_eq!(cluster.leader().await, (leader, term));
         replace_leader(cluster).await;

@@ -18,7 +18,7 @@ const FAULTS: usize = 8;
 const LASTS_MS: std::ops::Range<u64> = 50..3000;
 const CALM_MS: std::ops::Range<u64> = 10..3000;
 /// Maximum time until a cluster without faults completes an operation. An election by timeout takes up to
-/// three times the lease, and longer after a split vote.
+/// three times `election_max`, and longer after a split vote.
 const SERVES_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum time until all nodes have applied everything.
 const SETTLES_WITHIN: Duration = Duration::from_secs(10);
@@ -27,8 +27,8 @@ const LATENCY: Duration = Duration::from_millis(5);
 /// Maximum latency of a message while the network is slow.
 const SLOW: Duration = Duration::from_millis(300);
 
-/// Number of steps between two pauses in real time, and the duration of a pause. It is longer than the leader
-/// lease.
+/// Number of steps between two pauses in real time, and the duration of a pause. It is longer than
+/// `election_max`.
 const PAUSE_EVERY: u32 = 2_000;
 const PAUSE: Duration = Duration::from_millis(600);
 

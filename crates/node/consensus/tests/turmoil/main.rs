@@ -31,7 +31,7 @@ use tracing_subscriber::EnvFilter;
 /// Number of seeds by default.
 const SEEDS: u64 = 20;
 /// Additional seeds that have found a bug: a replaced leader read its own old state, because Raft took an old
-/// answer for a new one (`src/network/grants.rs`).
+/// answer for a new one (`src/network/quorum_acks.rs`).
 const FOUND: [u64; 2] = [24, 43];
 /// Argument with which this program runs a single seed.
 const STORY: &str = "--story";

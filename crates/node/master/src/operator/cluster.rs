@@ -18,8 +18,8 @@ use crate::{
 
 /// Maximum time for which a read waits for a change, in milliseconds.
 const WAIT_MS_MAX: u32 = 60_000;
-/// Maximum time for which a leader waits for its lease. It then answers without it.
-const LEASE_WAIT: Duration = Duration::from_secs(1);
+/// Maximum time for which a leader waits until a quorum confirms it. It then answers like a follower.
+const CONFIRMATION_WAIT: Duration = Duration::from_secs(1);
 /// Maximum length of a name or a search text, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
 
@@ -129,8 +129,8 @@ impl Reader<'_> {
         }
 
         let is_leading = matches!(*server.leadership.borrow(), Leadership::Leading(_));
-        let is_leader =
-            is_leading && matches!(timeout(LEASE_WAIT, server.consensus.lease_read()).await, Ok(Ok(())));
+        let is_leader = is_leading
+            && matches!(timeout(CONFIRMATION_WAIT, server.consensus.read_barrier()).await, Ok(Ok(())));
         let health = health::current(server).await;
 
         // The age is read before the state, so that the state is never older than reported.

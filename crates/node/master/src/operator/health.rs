@@ -122,7 +122,7 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         leader: leader.map(|node| node.0),
         failures_tolerated,
         zones_tolerated: membership::zones_tolerated(&members, &blocked_paths, vitals),
-        is_changing_members: server.consensus.is_changing_members(),
+        is_changing_members: false,
         members,
         blocked_paths: blocked_paths.iter().map(summarize_path).collect(),
         allocation,

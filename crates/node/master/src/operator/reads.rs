@@ -18,8 +18,8 @@ const READ_WAIT: Duration = Duration::from_secs(10);
 /// The role in which this master serves a read.
 #[derive(Clone, Debug)]
 pub(crate) enum ReadSource {
-    /// This master leads. Contains the requested consistency level.
-    Leader(Arc<LeaderHandle>, Consistency),
+    /// This master leads, and serves a linearizable read.
+    Leader(Arc<LeaderHandle>),
     /// This master serves a stale read, regardless of who leads.
     Anyone,
 }
@@ -28,16 +28,16 @@ impl ReadSource {
     /// Fails if another master must serve the read.
     pub(crate) async fn of(server: &ServerContext, context: &RequestContext) -> Result<Self, ApiError> {
         match context.consistency {
-            None => Err(invalid("consistency: must be lease, linearizable or stale").into()),
+            None => Err(invalid("consistency: must be linearizable or stale").into()),
             Some(Consistency::Stale) => Ok(Self::Anyone),
-            Some(at_leader) => Ok(Self::Leader(leader(server).await?, at_leader)),
+            Some(Consistency::Linearizable) => Ok(Self::Leader(leader(server).await?)),
         }
     }
 
     /// Returns the leader's handle, or `None` for stale reads.
     pub(crate) fn leader(&self) -> Option<&Arc<LeaderHandle>> {
         match self {
-            Self::Leader(leader, _) => Some(leader),
+            Self::Leader(leader) => Some(leader),
             Self::Anyone => None,
         }
     }
@@ -46,8 +46,7 @@ impl ReadSource {
     pub(crate) async fn confirm(&self, server: &ServerContext) -> Result<(), ApiError> {
         let confirmed = match self {
             Self::Anyone => Ok(()),
-            Self::Leader(_, Consistency::Linearizable) => server.consensus.read_barrier().await,
-            Self::Leader(..) => server.consensus.lease_read().await,
+            Self::Leader(_) => server.consensus.read_barrier().await,
         };
         confirmed.map_err(|error| {
             tracing::debug!(%error, "rejected a read: this master may no longer be the leader");

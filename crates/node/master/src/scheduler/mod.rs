@@ -588,10 +588,10 @@ impl CallContext<'_> {
         self.server.links.send(agent.link, message);
     }
 
-    /// Waits until the local state contains all earlier calls of the framework. Returns an error unless this
-    /// master still holds the leader lease.
+    /// Waits until the local state contains all earlier calls of the framework. Returns an error unless a
+    /// quorum confirms that this master still leads.
     async fn caught_up(&self) -> Result<(), CallError> {
-        self.server.consensus.lease_read().await.map_err(|_| CallError::LeadershipLost)?;
+        self.server.consensus.read_barrier().await.map_err(|_| CallError::LeadershipLost)?;
         let last = self.stream.calls.lock().await.last.watch();
         if let Some(last) = last {
             self.leader.flush_batch();

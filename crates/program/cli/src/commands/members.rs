@@ -308,7 +308,7 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
     if matches!(output, Output::Json) {
         let rows: Vec<Value> = known.map(|(health, member)| row(reply, health, member)).collect();
         let all = json!({
-            "term": reply.term, "leader": (reply.leader > 0).then_some(reply.leader), "changing": reply.changing,
+            "term": reply.term, "leader": (reply.leader > 0).then_some(reply.leader),
             "failures_tolerated": reply.failures_tolerated, "members": rows,
         });
         return Ok(format!("{}\n", serde_json::to_string_pretty(&all)?));
@@ -341,9 +341,6 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
         if matches!(progress, Progress::Receives { .. }) {
             page += &format!("Master {} {progress}.\n", member.node);
         }
-    }
-    if reply.changing {
-        page += "A membership change is not finished. The leader completes it; repeating the command also does.\n";
     }
     if let Some(tolerated) = reply.failures_tolerated {
         page += &format!("Tolerated failures: {tolerated}.\n");

@@ -80,38 +80,26 @@ fn long_timeouts_do_not_delay_the_first_election() {
 }
 
 #[test]
-fn a_voter_promises_no_longer_than_it_refuses_candidates() {
-    for lease in [250, 500, 4000] {
-        let mut node =
-            Node::new(2, Timing { election_min: ms(200), election_max: ms(lease), ..Timing::default() });
+fn a_voter_refuses_candidates_while_it_hears_its_leader() {
+    for election_max in [250, 500, 4000] {
+        let timing = Timing { election_min: ms(200), election_max: ms(election_max), ..Timing::default() };
+        let mut node = Node::new(2, timing);
         node.hear(Claim::Leads, 100);
+
         let refuses_until = (100..).find(|time| node.state.clone().admit_vote(2, node.at(*time))).unwrap();
-        assert_eq!(refuses_until, 100 + lease);
-        for time in [100, 300, 5000] {
-            let left = ms(refuses_until.saturating_sub(time));
-            assert_eq!(node.state.promise(1, node.at(time)), left.min(PROMISE_MAX));
-        }
-        assert_eq!(node.state.promise(2, node.at(100)), Duration::ZERO, "another leader");
+        assert_eq!(refuses_until, 100 + election_max);
     }
 }
 
 #[test]
-fn a_voter_promises_nothing_after_it_has_admitted_a_later_vote() {
-    let mut node = Node::new(2, Timing::default());
-    assert!(node.state.admit_vote(2, node.at(600)));
-    // Raft has not handled the vote yet.
-    node.hear(Claim::Leads, 601);
-    assert_eq!(node.state.promise(1, node.at(601)), Duration::ZERO);
-}
+fn a_restarted_voter_refuses_candidates_only_after_it_has_heard_its_leader() {
+    let began = Instant::now();
+    let mut node = Node { state: ElectionState::new(2, Timing::default(), true, Some((1, 1)), began), began };
+    node.state.observe(view(1, Some(1)), began);
+    assert!(node.grants(3, 0));
 
-#[test]
-fn a_restarted_voter_keeps_the_promises_of_its_last_process() {
-    let short = Timing { heartbeat: ms(10), election_min: ms(20), election_max: ms(30) };
-    let now = Instant::now();
-    let mut state = ElectionState::new(2, short, true, Some((1, 1)), now);
-    state.observe(view(1, Some(1)), now);
-    assert!(!state.admit_vote(2, now + PROMISE_MAX - ms(1)));
-    assert!(state.admit_vote(2, now + PROMISE_MAX));
+    node.hear(Claim::Leads, 1);
+    assert!(!node.grants(3, 1));
 }
 
 #[test]
@@ -209,10 +197,10 @@ fn a_leader_without_a_quorum_stops_its_claim_and_its_appends() {
 }
 
 #[test]
-fn a_resignation_ends_the_lease_for_the_whole_term() {
+fn a_resignation_lets_the_successor_run_at_once() {
     let mut leader = Node::new(1, Timing::default());
     leader.state.set_handover(1, Some(Handover::Preparing));
-    assert!(leader.state.trusts_lease(1) && !leader.state.accepts_entries(leader.at(0)));
+    assert!(!leader.state.accepts_entries(leader.at(0)));
     leader.state.set_handover(1, Some(Handover::Resigned(3)));
     let claim = leader.state.heartbeat(leader.at(0)).claim;
     let [mut other, mut successor] = [2, 3].map(|me| Node::new(me, Timing::default()));
@@ -220,7 +208,7 @@ fn a_resignation_ends_the_lease_for_the_whole_term() {
     successor.hear(claim, 50);
     assert!(successor.campaigns_at(50) == 50 && other.campaigns_at(50) >= 350 && other.grants(3, 51));
     leader.state.set_handover(1, None);
-    assert!(leader.state.accepts_entries(leader.at(0)) && !leader.state.trusts_lease(1));
+    assert!(leader.state.accepts_entries(leader.at(0)));
 }
 
 #[test]
@@ -306,8 +294,8 @@ fn a_heartbeat_wakes_waiting_tasks_unless_it_confirms_a_working_leader() {
 
     assert!(wakes(1, Claim::Leads, 0), "the first claim");
     assert!(!wakes(1, Claim::Leads, 400));
-    assert!(!wakes(1, Claim::Leads, 800), "the last heartbeat has extended the lease");
-    assert!(wakes(1, Claim::Leads, 1400), "the lease had ended");
+    assert!(!wakes(1, Claim::Leads, 800), "the last heartbeat has restarted the timeout");
+    assert!(wakes(1, Claim::Leads, 1400), "the leader was silent");
     assert!(wakes(2, Claim::Leads, 1500), "a new term");
     assert!(wakes(2, Claim::Resigns(2), 1600));
 }

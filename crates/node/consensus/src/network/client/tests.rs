@@ -69,10 +69,10 @@ async fn calls_to_an_unresponsive_peer_time_out() {
 async fn only_unanswered_appends_are_overdue() {
     let unanswered = InFlightAppends::new(SHORT);
     assert!(timeout(3 * SHORT, unanswered.overdue()).await.is_err(), "idle");
-    unanswered.sent(QuorumLease::default().ask(1), 0);
+    unanswered.sent(QuorumAcks::default().register(1), 0);
     unanswered.answered();
     assert!(timeout(3 * SHORT, unanswered.overdue()).await.is_err(), "answered");
-    unanswered.sent(QuorumLease::default().ask(1), 0);
+    unanswered.sent(QuorumAcks::default().register(1), 0);
     assert!(timeout(3 * SHORT, unanswered.overdue()).await.is_ok(), "stuck");
 }
 
@@ -80,8 +80,8 @@ async fn only_unanswered_appends_are_overdue() {
 async fn append_timeouts_grow_with_the_bytes_in_flight() {
     let unanswered = InFlightAppends::new(SHORT);
     let takes_short = APPEND_RATE * SHORT.as_millis() as u64 / 1000;
-    unanswered.sent(QuorumLease::default().ask(1), 2 * takes_short);
-    unanswered.sent(QuorumLease::default().ask(1), takes_short);
+    unanswered.sent(QuorumAcks::default().register(1), 2 * takes_short);
+    unanswered.sent(QuorumAcks::default().register(1), takes_short);
     assert!(timeout(2 * SHORT, unanswered.overdue()).await.is_err(), "it is still on its way");
     unanswered.answered();
     assert!(timeout(SHORT, unanswered.overdue()).await.is_err(), "the next one had to wait for it");
@@ -91,8 +91,8 @@ async fn append_timeouts_grow_with_the_bytes_in_flight() {
 #[tokio::test]
 async fn each_answer_restarts_the_timeout_of_the_next_append() {
     let unanswered = InFlightAppends::new(SHORT);
-    unanswered.sent(QuorumLease::default().ask(1), 0);
-    unanswered.sent(QuorumLease::default().ask(1), 0);
+    unanswered.sent(QuorumAcks::default().register(1), 0);
+    unanswered.sent(QuorumAcks::default().register(1), 0);
     tokio::time::sleep(SHORT / 2).await;
 
     let answered_at = Instant::now();

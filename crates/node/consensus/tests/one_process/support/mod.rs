@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -99,6 +99,7 @@ struct Lane {
     loses: bool,
     /// If set, a connection carries nothing more after its first large packet.
     loses_large: AtomicBool,
+    carried_bytes: AtomicUsize,
 }
 
 impl Lane {
@@ -109,10 +110,12 @@ impl Lane {
             delay,
             loses,
             loses_large: AtomicBool::new(false),
+            carried_bytes: AtomicUsize::new(0),
         })
     }
 
     async fn carry(&self, bytes: usize) {
+        self.carried_bytes.fetch_add(bytes, Ordering::Relaxed);
         let arrives = {
             let (free, carried) = &mut *self.free.lock();
             *free = (*free).max(Instant::now() - MADE_UP_FOR)
@@ -457,6 +460,13 @@ impl Cluster {
     /// Returns the number of all connections that one node has opened to another one.
     pub(crate) fn connections(&self, from: u64, to: u64) -> u32 {
         self.cables.as_ref().expect("the cluster is wired")[&(from, to)].accepted.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of bytes that one node has sent on its connections to another one.
+    pub(crate) fn sent_bytes(&self, from: u64, to: u64) -> usize {
+        let cable = &self.cables.as_ref().expect("the cluster is wired")[&(from, to)];
+        let (forward, _) = cable.lanes.as_ref().expect("the proxies have a speed");
+        forward.carried_bytes.load(Ordering::Relaxed)
     }
 
     /// Waits until a node stops because of an error, and returns the reason.

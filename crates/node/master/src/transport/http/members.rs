@@ -8,7 +8,6 @@ pub(super) fn report(health: &Health) -> Value {
     json!({
         "term": health.term,
         "leader": health.leader,
-        "changing": health.is_changing_members,
         "failures_tolerated": health.failures_tolerated,
         "members": members,
     })

@@ -180,7 +180,7 @@ impl Driver {
     /// may be a forged message. Returns true if it was sent. The usual cause of a failure is that the
     /// scheduler has exited.
     pub(super) async fn abort(&self, ended: Option<&StreamId>, reason: &str) -> bool {
-        if self.server.consensus.lease_read().await.is_err() {
+        if self.server.consensus.read_barrier().await.is_err() {
             return false;
         }
 

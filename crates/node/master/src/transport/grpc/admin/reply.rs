@@ -84,7 +84,7 @@ pub(super) fn members(health: &Health) -> MembersReply {
         members: members.collect(),
         term: health.term,
         leader: health.leader.unwrap_or(0),
-        changing: health.is_changing_members,
+        changing: false,
         failures_tolerated: health.failures_tolerated,
     }
 }
