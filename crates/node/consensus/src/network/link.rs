@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use super::tcp::TcpStream;
+use super::tcp::{TcpStream, enable_keepalive};
 use super::transport::Transport;
 use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, WINDOW_BYTES};
 
@@ -49,11 +49,17 @@ impl Link {
     }
 
     /// Opens a TCP connection without a handshake, to find out whether the member's process runs.
+    ///
+    /// A machine that loses power closes no connection. Keepalive probes end the connection then, because
+    /// it could never show the end of the member's next process.
     pub(crate) async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let connect =
             |address: String| async { timeout(CONNECT_DEADLINE, TcpStream::connect(address)).await? };
         let address = self.address.lock().clone();
-        connect_to_any(addresses_of(&address).await?, connect).await
+        let stream = connect_to_any(addresses_of(&address).await?, connect).await?;
+
+        enable_keepalive(&stream)?;
+        Ok(stream)
     }
 }
 
@@ -108,6 +114,26 @@ fn channel(name: &Address, transport: &Transport) -> Channel {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(not(feature = "turmoil"))]
+    #[tokio::test]
+    #[ignore = "system: needs root"]
+    async fn an_idle_connection_ends_after_the_member_has_lost_power() {
+        use nix::sys::socket::{setsockopt, sockopt::TcpRepair};
+        use tokio::io::AsyncReadExt;
+
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let link = Link::new(&listener.local_addr().unwrap().to_string(), Transport::default());
+        let mut idle = link.connect_tcp().await.unwrap();
+
+        // In repair mode, a socket closes without sending a packet, as in a power loss.
+        let (accepted, _) = listener.accept().await.unwrap();
+        setsockopt(&accepted, TcpRepair, &1).unwrap();
+        drop(accepted);
+
+        let read = timeout(10 * KEEPALIVE_INTERVAL, idle.read(&mut [0])).await.expect("the connection ends");
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
+    }
 
     #[tokio::test]
     async fn a_member_refuses_connections_only_if_all_its_addresses_do() {

@@ -1,21 +1,30 @@
 //! TCP connections between masters: of the kernel, or of a simulated network with the feature `turmoil`.
 
 #[cfg(not(feature = "turmoil"))]
-pub(crate) use kernel::{AcceptedConnections, TcpListener, TcpStream, accept};
+pub(crate) use kernel::{AcceptedConnections, TcpListener, TcpStream, accept, enable_keepalive};
 #[cfg(feature = "turmoil")]
-pub(crate) use simulated::{AcceptedConnections, TcpListener, TcpStream, accept, timeless};
+pub(crate) use simulated::{AcceptedConnections, TcpListener, TcpStream, accept, enable_keepalive, timeless};
 
 #[cfg(not(feature = "turmoil"))]
 mod kernel {
     use std::io;
 
+    use rustix::net::sockopt;
     pub(crate) use tokio::net::{TcpListener, TcpStream};
 
+    use crate::network::KEEPALIVE_INTERVAL;
     pub(crate) use crate::network::listener::AcceptedConnections;
 
     /// Starts to accept connections.
     pub(crate) fn accept(listener: TcpListener) -> io::Result<AcceptedConnections> {
         AcceptedConnections::start(listener)
+    }
+
+    /// Lets the kernel probe an idle connection, so that the connection ends if the peer has forgotten it.
+    pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
+        sockopt::set_tcp_keepidle(stream, KEEPALIVE_INTERVAL)?;
+        sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+        Ok(sockopt::set_socket_keepalive(stream, true)?)
     }
 }
 
@@ -46,5 +55,10 @@ mod simulated {
             let accepted = listener.accept().await;
             Some((accepted.map(|(stream, _)| stream), listener))
         })))
+    }
+
+    /// A simulated host resets its connections when it crashes, so no probe is needed.
+    pub(crate) fn enable_keepalive(_: &TcpStream) -> io::Result<()> {
+        Ok(())
     }
 }
