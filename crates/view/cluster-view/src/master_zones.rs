@@ -35,9 +35,16 @@ impl Health {
         if outside.len() < self.quorum() {
             return "Spread three or five voters evenly over three zones".to_owned();
         }
-        if let Some(masters) = names(outside, |voter| voter.is_healthy != Some(true)) {
+
+        // A master that runs behind a blocked path is unhealthy too, and its replacement would be as well.
+        let is_unhealthy = |voter: &Member| voter.is_healthy != Some(true);
+        if let Some(masters) = names(outside, |voter| is_unhealthy(voter) && !self.is_blocked(voter)) {
             return format!("Repair or replace {masters}");
         }
+        if let Some(masters) = names(outside, is_unhealthy) {
+            return format!("Repair the network between the leader and {masters}");
+        }
+
         if let Some(masters) = names(outside, |voter| voter.domain.is_none()) {
             return format!("Restart {masters} with --domain");
         }
@@ -58,6 +65,7 @@ fn names(members: &[&Member], is_match: impl Fn(&Member) -> bool) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::BlockedPath;
 
     fn voter(node: u64, zone: &str) -> Member {
         let domain = Some(zone.to_owned());
@@ -76,6 +84,26 @@ mod tests {
             let health = Health { members, failures_tolerated: Some(0), ..Health::default() };
             assert_eq!(health.zones()[0].remedy, expected);
         }
+    }
+
+    #[test]
+    fn masters_behind_a_failed_link_between_two_zones_are_not_to_be_replaced() {
+        let cut_off = |node| Member { is_healthy: Some(false), ..voter(node, "b") };
+        let members = vec![voter(1, "a"), voter(2, "a"), cut_off(3), cut_off(4), voter(5, "c")];
+        let path = |(from, to)| BlockedPath { from, to, loses_only_large_packets: false };
+        let blocked_paths = [(1, 3), (1, 4), (2, 3), (2, 4)].map(path).into();
+        let mut health = Health {
+            leader: Some(1),
+            members,
+            blocked_paths,
+            failures_tolerated: Some(0),
+            ..Health::default()
+        };
+        assert_eq!(health.zones()[0].remedy, "Repair the network between the leader and masters 3, 4");
+
+        // No master reaches master 4 any more, so it may be down.
+        health.blocked_paths.retain(|path| path.to != 4);
+        assert_eq!(health.zones()[0].remedy, "Repair or replace master 4");
     }
 
     #[test]
