@@ -78,6 +78,13 @@ groups:
           summary: 'The masters of {{ $labels.job }} have different states'
           runbook: ops/docs/reference/alerts.md#mesarchstatediverged
 
+      - alert: MesarchHistoryLost
+        expr: max by (job) (max_over_time(mesarch_cluster_problems{code="history_lost"}[1m])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.job }} has lost committed changes that some masters still have'
+          runbook: ops/docs/reference/alerts.md#mesarchhistorylost
+
       - alert: MesarchStateInvalid
         expr: max by (job) (max_over_time(mesarch_cluster_problems{code="state_invalid"}[1h])) > 0
         labels: {severity: warning}
@@ -396,7 +403,7 @@ groups:
       - alert: MesarchProblem
         expr: |
           max by (job, code) (max_over_time(mesarch_cluster_problems{
-            code!~"master_unreachable|master_full|state_invalid|framework_disconnected",
+            code!~"master_unreachable|master_full|history_lost|state_invalid|framework_disconnected",
             code!~"agents_unreachable|agents_disconnected|agents_unresponsive|drain_stuck|engine_fault|forwarder_fault",
             code!~"service_down|instances_missing|rollout_failed|run_failed|run_missed|data_conflict|redundancy_lost"
           }[1m])) > 0

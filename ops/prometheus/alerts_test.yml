@@ -75,6 +75,14 @@ tests:
     promql_expr_test:
       - {expr: 'count(ALERTS{alertname="MesarchStateDiverged",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
 
+  - name: MesarchHistoryLost
+    interval: 1m
+    input_series:
+      - {series: 'mesarch_cluster_problems{job="m",instance="a",code="history_lost"}', values: 0x59 1x120}
+    alert_rule_test: [{alertname: MesarchHistoryLost, eval_time: 59m, exp_alerts: []}]
+    promql_expr_test:
+      - {expr: 'count(ALERTS{alertname="MesarchHistoryLost",alertstate="firing"})', eval_time: 61m, exp_samples: [{value: 1}]}
+
   - name: MesarchStateInvalid
     interval: 1m
     input_series:

@@ -18,10 +18,11 @@ const MASTER: &str = include_str!("../../../ops/systemd/mesarch-master.service")
 const AGENT: &str = include_str!("../../../ops/systemd/mesarch-agent.service");
 
 /// Sections whose commands are all run by other tests.
-const FOLLOWED: [&str; 7] = [
+const FOLLOWED: [&str; 8] = [
     "When masters get new addresses",
     "Before work on the leader's machine",
     "When a master's machine is lost",
+    "When the cluster has lost history",
     "Look back at an incident",
     "Back up",
     "Restore a backup",

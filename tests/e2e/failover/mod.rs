@@ -4,6 +4,7 @@ mod all_masters;
 mod failover_time;
 mod handover;
 mod lost_agents;
+pub(crate) mod lost_history;
 mod repeated_leader_kill;
 mod silent_leader;
 mod slow_disk_clock_skew;

@@ -6,7 +6,7 @@ mod drains;
 mod feature_levels;
 mod incident_review;
 mod members;
-mod restore;
+pub(crate) mod restore;
 mod start_faults;
 mod systemd;
 mod upgrade;

@@ -50,7 +50,7 @@ fn start_as(cluster: &mut Cluster, index: usize, node: u64, dir: &Path) -> Resul
 }
 
 /// Starts the master at `index` with the node id and the addresses that a restore has stored in `dir`.
-fn start_restored(cluster: &mut Cluster, index: usize, dir: &Path) -> Result<()> {
+pub(crate) fn start_restored(cluster: &mut Cluster, index: usize, dir: &Path) -> Result<()> {
     let master = &mut cluster.masters[index];
     for flag in ["--node-id", "--listen", "--raft-listen", "--data-dir"] {
         master.forget_flag(flag);
@@ -59,7 +59,7 @@ fn start_restored(cluster: &mut Cluster, index: usize, dir: &Path) -> Result<()>
     master.start()
 }
 
-fn addresses_of(cluster: &Cluster, index: usize) -> Result<String> {
+pub(crate) fn addresses_of(cluster: &Cluster, index: usize) -> Result<String> {
     Ok(cluster.member(index).split_once('=').context("number=addresses")?.1.to_owned())
 }
 

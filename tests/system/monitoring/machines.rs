@@ -9,7 +9,7 @@ use mesarch_testkit::{Cluster, FaultyHost, Settings};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use super::prometheus::Prometheus;
-use crate::e2e::failover::{state_divergence, state_invariants};
+use crate::e2e::failover::{lost_history, state_divergence, state_invariants};
 use crate::support::admin::set_weight;
 use crate::support::command::{Running, mesarch};
 
@@ -149,4 +149,13 @@ async fn an_alert_reports_a_violated_invariant() {
     let prometheus = Prometheus::watching(&cluster).await.unwrap();
     let damage = state_invariants::damage_all(&mut cluster);
     prometheus.expect(&["MesarchStateInvalid"], damage).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root and Prometheus"]
+async fn an_alert_reports_lost_history() {
+    let mut cluster = Cluster::start(3, 0, Settings::default()).await.unwrap();
+    let prometheus = Prometheus::watching(&cluster).await.unwrap();
+    let rollback = lost_history::lose_history(&mut cluster);
+    prometheus.expect(&["MesarchHistoryLost"], rollback).await.unwrap();
 }

@@ -6,6 +6,7 @@
 //! - [`election_cause`]: says why a leader was replaced
 //! - [`digest_comparison`]: decides which replica stops if the states differ
 //! - [`lost_entries`]: decides whether a master has lost log entries that it had confirmed
+//! - [`lost_history`]: decides whether the cluster has lost committed entries that a master still has
 //!
 //! # Invariants
 //!
@@ -16,5 +17,6 @@ pub mod digest_comparison;
 pub mod election_cause;
 pub mod handover;
 pub mod lost_entries;
+pub mod lost_history;
 pub mod reachability;
 pub mod replication_progress;

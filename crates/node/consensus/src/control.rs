@@ -22,6 +22,7 @@ use crate::membership_health::{
     Health, HealthTracker, MembershipRefusal, is_loopback, may_add, may_promote, may_remove, may_replace,
 };
 use crate::network::client::Dialer;
+use crate::network::history_guard::HistoryGuard;
 use crate::network::quorum_acks::SentAppend;
 use crate::state_machine::Raft;
 use crate::status::{Members, Status};
@@ -131,6 +132,7 @@ pub(crate) struct RaftControl {
     /// Held during a transfer of the leadership.
     pub(crate) transferring: tokio::sync::Mutex<()>,
     pub(crate) dialer: Dialer,
+    pub(crate) history_guard: HistoryGuard,
     /// The highest feature level that this node supports.
     pub(crate) level: u32,
 }

@@ -23,6 +23,7 @@
 //! - Commands that one task proposes in order are applied in that order.
 //! - A node stops if its state differs from the state of a majority, if its data is corrupt, if it has lost
 //!   entries that it had confirmed, or if a write fails ([`RunningNode::failed`]).
+//! - A node refuses a leader that lacks entries that the node has committed, and keeps its data.
 //! - This crate never inspects a command, and never executes the effects of a command.
 
 mod address_check;

@@ -35,6 +35,7 @@ use crate::machine::{Machine, Stamp};
 use crate::membership_health::{HealthTracker, watch_members};
 use crate::moves::{self, Moves};
 use crate::network::client::Dialer;
+use crate::network::history_guard::HistoryGuard;
 use crate::network::peer_verifier::PeerVerifier;
 use crate::network::rollback_guard::{RollbackGuard, refuse_rolled_back};
 use crate::network::server::{Service, serve};
@@ -193,6 +194,7 @@ struct OpenStorage {
     log: Log,
     snapshots: SnapshotStore,
     moves: Moves,
+    history_guard: HistoryGuard,
 }
 
 impl Consensus {
@@ -323,6 +325,7 @@ impl Node {
             election: self.election.clone(),
             transferring: Default::default(),
             dialer: self.dialer.clone(),
+            history_guard: stored.history_guard.clone(),
             level: self.level,
         });
         let (full_sender, full) = watch::channel(shortage(&options.data_dir, options.reserve));
@@ -373,6 +376,9 @@ impl Node {
         let watcher = self.removal_watcher(control.clone(), stored.dir.clone());
         running.spawn("removal watcher", watcher.run(stop.clone()));
         running.spawn("disk ids", complete_disk_ids(control.clone(), stored.dir.clone(), stop.clone()));
+        let guarding =
+            stored.history_guard.run(stored.dir.clone(), self.election.clone(), self.applied.clone());
+        running.spawn("history", stop.clone().run_until_cancelled_owned(guarding).map(drop));
         let shared = self.shared(losses, members, full, control.clone(), stored.dir);
         let comparing = compare(self.taken, self.digests, control, self.dialer, stop);
         running.spawn("comparison", comparing);
@@ -423,6 +429,7 @@ impl Node {
             raft: self.raft.clone(),
             verifier: self.verifier.clone(),
             rollback_guard,
+            history_guard: stored.history_guard.clone(),
             snapshots: stored.snapshots.clone(),
             digests: self.digests.clone(),
             staleness: self.staleness.clone(),
@@ -529,7 +536,8 @@ async fn open(options: &Options, disk: Option<Disk>, fatal: Fatal) -> Result<Ope
         refuse_removed(&dir)?;
         refuse_rolled_back(&dir)?;
         let moves = Moves::open(&dir, &options.moved)?;
-        Ok(OpenStorage { dir: Arc::new(dir), log, snapshots, moves })
+        let history_guard = HistoryGuard::open(&dir, log.clone())?;
+        Ok(OpenStorage { dir: Arc::new(dir), log, snapshots, moves, history_guard })
     })
     .await?
 }

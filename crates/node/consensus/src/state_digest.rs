@@ -26,6 +26,7 @@ use crate::control::RaftControl;
 use crate::erased::DynFrozen;
 use crate::metrics::{self, DigestMetrics};
 use crate::network::client::Dialer;
+use crate::network::history_guard::HistoryGuard;
 use crate::start::StartError;
 
 /// Maximum number of states that wait for their digest while another digest is computed. If the queue is
@@ -270,12 +271,20 @@ async fn exchange(digests: &DigestExchange, control: &RaftControl, dialer: &Dial
     let ours = digests.checkpoints();
     let members = control.members();
     let others = members.all().filter(|(node, _)| **node != digests.0.me);
-    let calls = others.map(|(node, info)| ask(*node, info, dialer, &ours, digests));
+    let calls = others.map(|(node, info)| ask(*node, info, dialer, &control.history_guard, &ours, digests));
     join_all(calls.collect::<Vec<_>>()).await;
 }
 
-async fn ask(node: NodeId, info: &NodeInfo, dialer: &Dialer, ours: &[Checkpoint], digests: &DigestExchange) {
-    match dialer.peer(node, info).compare_digests(ours).await {
+async fn ask(
+    node: NodeId,
+    info: &NodeInfo,
+    dialer: &Dialer,
+    history_guard: &HistoryGuard,
+    ours: &[Checkpoint],
+    digests: &DigestExchange,
+) {
+    let answer = dialer.peer(node, info).compare_digests(history_guard.digests_with_terms(ours)).await;
+    match answer.and_then(|theirs| Ok(history_guard.comparable_digests(theirs)?)) {
         Ok(theirs) => drop(digests.exchange(node, &theirs)),
         Err(error) => tracing::debug!(%node, %error, "cannot get the state digests of a master"),
     }

@@ -46,6 +46,8 @@ pub struct Annotations {
     pub domain: Option<Arc<str>>,
     /// The invariant that the node's state violated at its last check.
     pub violated_invariant: Option<Arc<str>>,
+    /// Index of the node's last committed entry, if the cluster has lost entries that the node has.
+    pub kept_history: Option<u64>,
 }
 
 /// The Raft role of a node.

@@ -7,6 +7,7 @@
 //! damage      exists only if the node's state differed from the majority's (see Damage)
 //! removed     exists only if the node was removed from its cluster (see Removal)
 //! rolled-back exists only if the node has lost log entries that it had confirmed
+//! kept        exists only while the node has committed log entries that its leader lacks
 //! lock        locked by the process that uses the directory
 //! log/        the Raft log and vote
 //! snapshots/  snapshot files
@@ -233,6 +234,26 @@ impl DataDir {
         exists(&rollback_file(&self.path))
     }
 
+    /// Stores that the cluster has lost committed entries, which this node has up to `index`. Blocks.
+    pub fn record_kept_history(&self, index: u64) -> Result<(), DiskError> {
+        replace(&kept_history_file(&self.path), format!("{index}\n").as_bytes())
+    }
+
+    /// Reads the index of [`DataDir::record_kept_history`], if there is one. Blocks.
+    pub fn kept_history(&self) -> Result<Option<u64>, DiskError> {
+        let path = kept_history_file(&self.path);
+        let Some(bytes) = read(&path)? else { return Ok(None) };
+        let index = String::from_utf8_lossy(&bytes).trim().parse();
+        index.map(Some).map_err(|_| DiskError::corrupt(&path, "expected the index of a log entry"))
+    }
+
+    /// Deletes the record of [`DataDir::record_kept_history`]. Blocks.
+    pub fn clear_kept_history(&self) -> Result<(), DiskError> {
+        let path = kept_history_file(&self.path);
+        fs::remove_file(&path).map_err(cannot("remove", &path))?;
+        sync_dir(&self.path)
+    }
+
     /// Stores the operator's list of new addresses, after the cluster has committed them. Blocks.
     pub fn record_committed_moves(&self, list: &str) -> Result<(), DiskError> {
         replace(&self.path.join("moved"), list.as_bytes())
@@ -399,6 +420,10 @@ pub(crate) fn read_removal(dir: &Path) -> Result<Option<RemovalMarker>, DiskErro
 
 fn rollback_file(dir: &Path) -> PathBuf {
     dir.join("rolled-back")
+}
+
+fn kept_history_file(dir: &Path) -> PathBuf {
+    dir.join("kept")
 }
 
 /// Reads a file. Returns `None` if the file does not exist.

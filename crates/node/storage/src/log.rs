@@ -127,6 +127,29 @@ impl Log {
         self.memory().purged
     }
 
+    /// Index of the last entry that is known to be committed; 0 if there is none.
+    pub fn committed_index(&self) -> u64 {
+        let memory = self.memory();
+        memory.committed.max(memory.purged).map_or(0, |id| id.index)
+    }
+
+    /// Log id of the committed entry at `index`, or of the last purged entry if that one is purged. `None` if
+    /// the entry is not known to be committed.
+    pub fn committed_at(&self, index: u64) -> Option<LogId> {
+        let memory = self.memory();
+        if let Some(purged) = memory.purged.filter(|purged| index <= purged.index) {
+            return Some(purged);
+        }
+
+        // While a snapshot is installed, the log can still hold entries that were never committed.
+        let id_at = |index: u64| memory.range(index, index + 1).next().map(|entry| entry.log_id);
+        let committed = memory.committed?;
+        if index > committed.index || id_at(committed.index) != Some(committed) {
+            return None;
+        }
+        id_at(index)
+    }
+
     /// Returns true if nothing was ever stored: no vote and no entry.
     pub fn is_blank(&self) -> bool {
         let memory = self.memory();

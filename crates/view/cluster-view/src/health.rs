@@ -141,6 +141,8 @@ pub struct Member {
     pub vitals: Option<MemberVitals>,
     /// The invariant that the master's state violated at its last check. The text names no object.
     pub violated_invariant: Option<String>,
+    /// Index of the master's last committed entry, if the cluster has lost entries that the master has.
+    pub kept_history: Option<u64>,
 }
 
 /// The measurements in the heartbeats of a master.

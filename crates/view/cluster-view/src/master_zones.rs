@@ -36,6 +36,10 @@ impl Health {
             return "Spread three or five voters evenly over three zones".to_owned();
         }
 
+        if let Some(masters) = names(outside, |voter| voter.kept_history.is_some()) {
+            return format!("Decide about the lost changes on {masters} first");
+        }
+
         // A master that runs behind a blocked path is unhealthy too, and its replacement would be as well.
         let is_unhealthy = |voter: &Member| voter.is_healthy != Some(true);
         if let Some(masters) = names(outside, |voter| is_unhealthy(voter) && !self.is_blocked(voter)) {
@@ -77,6 +81,10 @@ mod tests {
         for (third, expected) in [
             (voter(3, "a"), "Spread three or five voters evenly over three zones"),
             (Member { is_healthy: Some(false), ..voter(3, "c") }, "Repair or replace master 3"),
+            (
+                Member { is_healthy: Some(false), kept_history: Some(30), ..voter(3, "c") },
+                "Decide about the lost changes on master 3 first",
+            ),
             (Member { domain: None, ..voter(3, "c") }, "Restart master 3 with --domain"),
             (voter(3, "c"), "Solve the problems of the masters in the other zones"),
         ] {

@@ -49,6 +49,7 @@ pub(crate) fn problem(
     let is_critical = matches!(
         code,
         Code::NoLeader
+            | Code::HistoryLost
             | Code::ServiceDown
             | Code::CommitsStalled
             | Code::FrequentElections
@@ -84,6 +85,7 @@ impl View {
         let paths = health.blocked_paths.iter().filter_map(|path| of_blocked_path(health, path));
         problems.extend(paths.take(SAME_CODE_MAX));
         problems.extend(invalid_state(health));
+        problems.extend(lost_history(health));
 
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
@@ -96,7 +98,10 @@ impl View {
         }
 
         point_to_path_to_leader(health, &mut problems);
-        problems.sort_by_key(|problem| (problem.code() != Code::ServiceDown, problem.code));
+        problems.sort_by_key(|problem| {
+            let code = problem.code();
+            (code != Code::ServiceDown, code != Code::HistoryLost, problem.code)
+        });
         problems
     }
 
@@ -502,6 +507,12 @@ fn leadership(health: &Health) -> Option<Problem> {
 
 /// Returns the most specific problem of a master.
 pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
+    // Lost history is a problem of its own. The remedies for a master that is behind or unreachable would
+    // destroy the last copy.
+    if member.kept_history.is_some() {
+        return None;
+    }
+
     let state = health.state_of(member);
     let vitals = member.vitals.unwrap_or_default();
     let name = format!("Master {} ({})", member.node, member.client);
@@ -560,6 +571,26 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
     let is_critical = found.is_critical || (is_unhealthy && member.is_voter);
     let since = if is_unhealthy { member.health_changed_ms.map(WallMillis) } else { None };
     Some(about(Problem { is_critical, ..found }, Kind::Master, [member.node], since))
+}
+
+/// Returns one problem for all masters that keep committed entries which the leader lacks.
+fn lost_history(health: &Health) -> Option<Problem> {
+    let keepers: Vec<(u64, u64)> =
+        health.members.iter().filter_map(|member| Some((member.node, member.kept_history?))).collect();
+    if keepers.is_empty() {
+        return None;
+    }
+
+    let names = first_few(keepers.iter().map(|(node, index)| format!("master {node} (up to entry {index})")));
+    let found = problem(
+        Code::HistoryLost,
+        format!("The cluster has lost committed changes, which are kept only by {names}"),
+        "The leader continues from an older state, as after the rollback of a disk. A master that keeps the \
+         changes does not count for the quorum",
+        "Do not replace such a master yet. Choose one of the two histories, as the runbook describes under \
+         \"When the cluster has lost history\"",
+    );
+    Some(about(found, Kind::Master, keepers.iter().map(|(node, _)| node), None))
 }
 
 /// Returns one problem for all masters, because they have the same state.

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use mesarch_consensus_core::digest_comparison::Checkpoint;
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_client::RaftClient;
 use mesarch_storage::codec::entry_bytes;
@@ -32,8 +31,8 @@ use tonic::{Response, Status};
 use self::empty_appends::AppendStream;
 use super::append_timeouts::InFlightAppends;
 use super::convert::{
-    MessageError, append_reply_of, digests_of, disks_of, heartbeat_of, level_of, ms_of, to_append,
-    to_digests, to_disks, to_heartbeat, to_vote, to_vote_request, vote_of, vote_reply_of,
+    MessageError, append_reply_of, disks_of, heartbeat_of, level_of, ms_of, to_append, to_disks,
+    to_heartbeat, to_vote, to_vote_request, vote_of, vote_reply_of,
 };
 use super::link::Link;
 use super::peer_verifier::{PeerVerifier, Refusal};
@@ -336,10 +335,10 @@ impl Peer {
     }
 
     /// Sends this node's state digests to the peer, and returns the peer's digests.
-    pub(crate) async fn compare_digests(&self, ours: &[Checkpoint]) -> Result<Vec<Checkpoint>, CallError> {
+    pub(crate) async fn compare_digests(&self, ours: pb::Digests) -> Result<pb::Digests, CallError> {
         let mut client = self.client();
-        let message = self.verifier.request(self.id, to_digests(ours))?;
-        Ok(digests_of(self.answer(ASK_DEADLINE, client.compare_digests(message)).await?)?)
+        let message = self.verifier.request(self.id, ours)?;
+        self.answer(ASK_DEADLINE, client.compare_digests(message)).await
     }
 
     /// Asks the peer for the highest feature level that it supports.

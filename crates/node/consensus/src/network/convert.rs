@@ -184,6 +184,7 @@ pub(crate) fn to_heartbeat(
         leaderless_ms: leaderless.map(|time| time.as_nanos().div_ceil(1_000_000) as u64),
         domain: annotations.domain.as_deref().map(str::to_owned),
         violated_invariant: annotations.violated_invariant.as_deref().map(str::to_owned),
+        kept_history: annotations.kept_history,
     }
 }
 
@@ -214,6 +215,7 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
     let annotations = Annotations {
         domain: message.domain.map(Into::into),
         violated_invariant: message.violated_invariant.map(Into::into),
+        kept_history: message.kept_history,
     };
     let leaderless = message.leaderless_ms.map(Duration::from_millis);
     Heartbeat { term: message.term, claim, vitals, unreached, trouble, annotations, leaderless }
@@ -223,6 +225,7 @@ pub(crate) fn to_digests(checkpoints: &[Checkpoint]) -> pb::Digests {
     let digests = checkpoints.iter().map(|checkpoint| pb::StateDigest {
         index: checkpoint.index,
         digest: checkpoint.digest.to_le_bytes().to_vec().into(),
+        term: None,
     });
     pb::Digests { digests: digests.collect() }
 }
@@ -319,8 +322,11 @@ mod tests {
         };
         for claim in [Claim::None, Claim::Leads, Claim::Resigns(2)] {
             let unreached = [(NodeId(2), Blockage::All), (NodeId(3), Blockage::LargePackets)].into();
-            let annotations =
-                Annotations { domain: Some("eu/a".into()), violated_invariant: Some("rule".into()) };
+            let annotations = Annotations {
+                domain: Some("eu/a".into()),
+                violated_invariant: Some("rule".into()),
+                kept_history: Some(30),
+            };
             let heartbeat = Heartbeat {
                 term: 7,
                 claim,

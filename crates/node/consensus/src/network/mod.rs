@@ -16,6 +16,7 @@ pub(crate) mod client;
 mod connection;
 pub(crate) mod convert;
 mod handshakes;
+pub(crate) mod history_guard;
 pub(crate) mod link;
 #[cfg(not(feature = "turmoil"))]
 mod listener;

@@ -91,6 +91,6 @@ fn rolled_back(dir: &DataDir) -> StartError {
     StartError::RolledBack { path: dir.path().to_path_buf(), node: dir.identity().node }
 }
 
-fn entry_id(id: LogId) -> EntryId {
+pub(super) fn entry_id(id: LogId) -> EntryId {
     EntryId { term: id.leader_id.term, index: id.index }
 }

@@ -24,10 +24,11 @@ use super::admission::{Admission, Sender};
 use super::boot_instant::BootInstant;
 use super::connection::Connection;
 use super::convert::{
-    MessageError, append_of, digests_of, disks_of, heartbeat_of, to_append_reply, to_digests, to_disks,
-    to_heartbeat, to_vote, to_vote_reply, vote_of, vote_request_of,
+    MessageError, append_of, disks_of, heartbeat_of, to_append_reply, to_disks, to_heartbeat, to_vote,
+    to_vote_reply, vote_of, vote_request_of,
 };
 use super::handshakes::{HANDSHAKES_MAX, Handshakes};
+use super::history_guard::HistoryGuard;
 use super::peer_verifier::{PeerVerifier, Refusal};
 use super::rollback_guard::RollbackGuard;
 use super::staleness::StalenessTracker;
@@ -119,6 +120,7 @@ pub(crate) struct Service {
     pub(crate) raft: Raft,
     pub(crate) verifier: PeerVerifier,
     pub(crate) rollback_guard: RollbackGuard,
+    pub(crate) history_guard: HistoryGuard,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) digests: DigestExchange,
     pub(crate) staleness: StalenessTracker,
@@ -162,8 +164,9 @@ impl RaftService for Service {
         let (arrivals_sender, mut arrivals) = mpsc::channel(UNANSWERED_MAX);
         let raft = self.raft.clone();
         let verifier = self.verifier.clone();
+        let history_guard = self.history_guard.clone();
         let appends = request.into_inner().scan((), move |(), message| {
-            let append = match check_append(&sender, &raft, &verifier, message) {
+            let append = match check_append(&sender, &raft, &verifier, &history_guard, message) {
                 Ok(append) => append,
                 Err(status) => {
                     tracing::debug!(from = sender.node, %status, "an append stream ended");
@@ -196,6 +199,7 @@ impl RaftService for Service {
         sender(&request)?.check()?;
         let append = append_of(request.into_inner()).map_err(invalid)?;
         self.check_term(&append.vote)?;
+        self.history_guard.check_append(&append)?;
 
         let Arrival { committed, at } = Arrival::of(&append);
         let answer = with_deadline(self.raft.append_entries(append)).await?.map_err(unavailable)?;
@@ -243,8 +247,12 @@ impl RaftService for Service {
         request: Request<Streaming<pb::SnapshotPart>>,
     ) -> Result<Response<pb::SnapshotReply>, Status> {
         let sender = sender(&request)?;
+        // The first check saves the transfer. The evidence can also arrive during the transfer.
+        self.history_guard.check_nothing_kept()?;
         let (vote, file) = self.receive(request.into_inner()).await?;
         sender.check()?;
+        self.history_guard.check_leader(&vote, file.meta().last_log_id)?;
+        self.history_guard.check_nothing_kept()?;
 
         let snapshot = Snapshot { meta: file.meta().clone(), snapshot: file };
         // No timeout here: the duration of the installation depends on the size, and the sender has a
@@ -255,9 +263,9 @@ impl RaftService for Service {
 
     async fn compare_digests(&self, request: Request<pb::Digests>) -> Result<Response<pb::Digests>, Status> {
         let from = sender(&request)?.node;
-        let theirs = digests_of(request.into_inner()).map_err(invalid)?;
+        let theirs = self.history_guard.comparable_digests(request.into_inner()).map_err(invalid)?;
         let ours = self.digests.exchange(NodeId(from), &theirs);
-        Ok(Response::new(to_digests(&ours)))
+        Ok(Response::new(self.history_guard.digests_with_terms(&ours)))
     }
 
     async fn known_level(
@@ -314,16 +322,18 @@ fn sender<T>(request: &Request<T>) -> Result<Sender, Status> {
     sender.cloned().ok_or_else(|| Status::internal("the request has no sender"))
 }
 
-/// Decodes a message of an append stream, and checks its sender and its term.
+/// Decodes a message of an append stream, and checks its sender, its term and its history.
 fn check_append(
     sender: &Sender,
     raft: &Raft,
     verifier: &PeerVerifier,
+    history_guard: &HistoryGuard,
     message: Result<pb::AppendRequest, Status>,
 ) -> Result<AppendEntriesRequest<Types>, Status> {
     sender.check()?;
     let append = append_of(message?).map_err(invalid)?;
     check_term(raft, verifier, append.vote.leader_id.term)?;
+    history_guard.check_append(&append)?;
     Ok(append)
 }
 

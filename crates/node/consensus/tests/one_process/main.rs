@@ -10,6 +10,7 @@ mod compare;
 mod disk_and_network_faults;
 mod faults;
 mod large;
+mod lost_history;
 mod members;
 mod reads;
 mod sick_nodes;

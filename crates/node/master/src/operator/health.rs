@@ -109,6 +109,7 @@ pub(crate) fn local(server: &ServerContext) -> Health {
             snapshot_bytes: snapshot.map(|snapshot| snapshot.bytes),
             vitals: vitals.get(node).map(|own| summarize_vitals(own, &vitals)),
             violated_invariant: annotations.violated_invariant.as_deref().map(str::to_owned),
+            kept_history: annotations.kept_history,
         });
     }
     members.sort_by_key(|member| member.node);

@@ -217,6 +217,21 @@ fn a_blocked_path_is_named_with_both_ends_instead_of_an_unreachable_master() {
 }
 
 #[test]
+fn lost_history_comes_first_and_its_keepers_are_not_blamed() {
+    let unhealthy = |node| Member { is_healthy: Some(false), ..running_master(node) };
+    let running = Member { kept_history: Some(30), ..unhealthy(2) };
+    let stopped = Member { kept_history: Some(28), vitals: None, ..unhealthy(3) };
+    let health = Health { members: vec![running_master(1), running, stopped, unhealthy(4)], ..healthy() };
+
+    let view = view(&Cluster::new());
+    assert_eq!(codes(&view, &health), [Code::HistoryLost, Code::MasterBehind]);
+    let problem = view.problems(&health).remove(0);
+    assert!(problem.cause.ends_with("master 2 (up to entry 30), master 3 (up to entry 28)"), "{problem:?}");
+    assert_eq!(problem.ids, ["2", "3"]);
+    assert!(problem.is_critical);
+}
+
+#[test]
 fn an_absent_agent_that_reaches_another_master_is_not_blamed() {
     let mut cluster = Cluster::new();
     let agent = cluster.agent("host", "z", "cpus:1;mem:64");
