@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use mesarch_client::builders::framework;
 use mesarch_client::operator;
 use mesarch_client::scheduler::{Event, Options, Scheduler};
@@ -11,7 +11,7 @@ use mesarch_client::v1::Offer;
 use mesarch_testkit::{Cluster, DEADLINE, FaultyHost, RawHttp, Settings, Timers, wait_for, wait_for_within};
 use tokio::time::{sleep, timeout};
 
-use crate::support::admin::{metric, set_weight, status};
+use crate::support::admin::{metric, set_weight, status, weights};
 use crate::support::command::run;
 use crate::support::long_running_task::LongRunningTask;
 
@@ -202,14 +202,19 @@ async fn read_while_no_quorum_answers() -> Result<()> {
     for follower in followers {
         follower.pause()?;
     }
-    let address = address.to_string();
-    let mut read = std::pin::pin!(operator::get(&address, "/weights"));
-    let early = timeout(Duration::from_millis(500), &mut read).await;
-    ensure!(early.is_err(), "the leader has answered without a quorum");
+    let http_address = address.to_string();
+    let mut http_read = std::pin::pin!(operator::get(&http_address, "/weights"));
+    let mut admin_read = std::pin::pin!(weights(address));
+    tokio::select! {
+        _ = &mut http_read => bail!("the leader has answered /weights without a quorum"),
+        _ = &mut admin_read => bail!("the leader has answered GetWeights without a quorum"),
+        () = sleep(Duration::from_millis(500)) => {}
+    }
 
     followers[0].resume()?;
-    let weights = String::from_utf8_lossy(&read.await?.body).into_owned();
-    ensure!(weights.contains("2.0"), "{weights}");
+    let body = String::from_utf8_lossy(&http_read.await?.body).into_owned();
+    ensure!(body.contains("2.0"), "{body}");
+    ensure!(admin_read.await?["eng"] == 2_000);
     followers[1].resume()
 }
 

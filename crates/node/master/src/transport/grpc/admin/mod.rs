@@ -323,7 +323,8 @@ impl Service {
         reply: impl FnOnce(&State) -> T + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let permissions = context(request)?.caller.permissions.clone();
-        operator::leader(&self.server).await.map_err(|error| status(&error))?;
+        let leader = operator::leader(&self.server).await.map_err(|error| status(&error))?;
+        ReadSource::Leader(leader).confirm(&self.server).await.map_err(|error| status(&error))?;
 
         if Viewer(&permissions).sees_all() {
             return Ok(Response::new(reply(&self.server.newest().state)));
