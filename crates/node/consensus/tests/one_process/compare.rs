@@ -103,6 +103,8 @@ fn level_by_id(options: &mut Options) {
 async fn reachable_members_report_their_feature_level() {
     let mut cluster = Cluster::start(3, level_by_id).await;
     cluster.commit(1).await;
+    // A commit needs only two nodes, so the third may not know the members yet.
+    cluster.all_settled(&[1]).await;
     let known = cluster.handle(2).known_levels().await;
     assert_eq!(known, (1..=3).map(|id| (NodeId(id), Some(id as u32))).collect());
     cluster.halt(3).await;
