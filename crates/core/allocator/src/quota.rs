@@ -40,6 +40,8 @@ pub(crate) struct Quotas {
     free: Vec<i64>,
     /// Sum of the resources that all guarantees lack.
     required: Vec<i64>,
+    /// The kinds that guarantees name, whether they are met or not.
+    guaranteed_kinds: Vec<usize>,
     /// Roles with unmet guarantees.
     unmet: BitSet,
     /// True if resources that were withheld because of quota may now be available.
@@ -94,6 +96,11 @@ impl RoleQuota {
     /// The part of [`Self::lack`] that new work may use.
     fn unused_guarantee(&self, kind: usize) -> i64 {
         self.lack(kind).saturating_sub(at(&self.kept, kind).max(0)).max(0)
+    }
+
+    /// The part of [`Self::lack`] that work may use which is charged for the `granted` amount already.
+    pub(crate) fn usable_guarantee(&self, kind: usize, granted: i64) -> i64 {
+        self.unused_guarantee(kind).saturating_add(granted).min(self.lack(kind))
     }
 
     /// Returns the amounts that the role may still consume, for each kind with a limit.
@@ -187,10 +194,17 @@ impl Quotas {
             *left = left.saturating_add(granted(*kind));
         }
         for (kind, spare) in &mut room.headroom {
-            let own = quota.unused_guarantee(*kind).saturating_add(granted(*kind)).min(quota.lack(*kind));
-            *spare = spare.saturating_add(own);
+            *spare = spare.saturating_add(quota.usable_guarantee(*kind, granted(*kind)));
         }
         room
+    }
+
+    /// The headroom that remains whichever work ends. A guarantee that is met takes nothing now, but it takes
+    /// what the work of its role frees.
+    pub(crate) fn lasting_headroom(&self) -> QuotaBounds {
+        let spare = |kind: usize| at(&self.free, kind).saturating_sub(at(&self.required, kind)).max(0);
+        let headroom = self.guaranteed_kinds.iter().map(|kind| (*kind, spare(*kind))).collect();
+        QuotaBounds { headroom, ..QuotaBounds::default() }
     }
 
     /// The free amounts minus the amounts that guarantees lack, for each lacking kind. They can be negative.
@@ -441,6 +455,7 @@ impl Allocator {
                 add(&mut quotas.required, *kind, *amount);
             }
         }
+        quotas.guaranteed_kinds = quotas.spare().iter().map(|(kind, _)| *kind).collect();
 
         for (_, agent) in self.agents.slots.iter() {
             quotas.book_reservations(kinds, agent.total(), 1);

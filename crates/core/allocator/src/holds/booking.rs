@@ -24,12 +24,13 @@ pub(crate) struct HoldBooking {
     room: Vec<(AgentIx, Resources)>,
     /// The whole hold, which counts in shares.
     share: Vec<Amount>,
-    /// The unreserved part that is free already. It uses quota, and is no headroom for guarantees.
+    /// The unreserved part that is free already. It is no headroom for guarantees.
     gathered: Vec<Amount>,
-    /// The part that others still use. It only uses quota.
-    missing: Vec<Amount>,
-    /// The part whose quota the slots own anyway.
-    granted: Vec<Amount>,
+    /// The part that the role's guarantee covers. It needs no headroom elsewhere.
+    guaranteed: Vec<Amount>,
+    /// The rest, without the quota that its slots own anyway. It counts only for the limit, so that it cannot
+    /// use up a guarantee that other slots own.
+    kept: Vec<Amount>,
 }
 
 impl Allocator {
@@ -160,9 +161,11 @@ impl Allocator {
             room: Vec::new(),
             share: Vec::new(),
             gathered: Vec::new(),
-            missing: Vec::new(),
-            granted: Vec::new(),
+            guaranteed: Vec::new(),
+            kept: Vec::new(),
         };
+        let mut charged = Quantities::default();
+        let mut granted = Quantities::default();
 
         let may_gather = self.may_gather(key);
         for agent_ix in self.places_of(key).into_iter().take(claim.open_tasks()) {
@@ -176,14 +179,26 @@ impl Allocator {
 
             self.kinds.amounts(&gathered, &mut booking.gathered, counts);
             for (name, amount) in claim.demand.size.iter() {
-                let kind = self.kinds.number(name);
-                booking.share.push((kind, amount.0));
-                booking.missing.push((kind, amount.saturating_sub(gathered.size_of(name)).0));
-                booking.granted.push((kind, claim.demand.granted.get(name).0));
+                booking.share.push((self.kinds.number(name), amount.0));
             }
+            let reserved = gathered.filter(|resource| resource.reserved_role().is_some()).quantities();
+            charged = charged.saturating_add(&claim.demand.size.saturating_sub(&reserved));
+            granted = granted.saturating_add(&claim.demand.granted);
+
             *self.holds.gathered.entry(agent_ix).or_default() += &gathered;
             self.holds.booked_agents.set(agent_ix.0);
             booking.room.push((agent_ix, gathered));
+        }
+
+        if let Some(quota) = self.clients.get(client).quota {
+            for (name, _) in claim.demand.size.iter() {
+                let kind = self.kinds.number(name);
+                let amount = charged.get(name).0;
+                let granted = granted.get(name).0;
+                let guaranteed = self.quotas.get(quota).usable_guarantee(kind, granted).min(amount);
+                booking.guaranteed.push((kind, guaranteed));
+                booking.kept.push((kind, amount.saturating_sub(guaranteed).saturating_sub(granted)));
+            }
         }
 
         self.tree.replace_held(self.clients.get(client).leaf, &booking.share);
@@ -239,17 +254,16 @@ impl Allocator {
 
     /// Takes the quota of a hold (`sign` 1), or releases it (−1).
     fn book_hold_in_quota(&mut self, booking: &HoldBooking, sign: i64) {
-        let quota = self.clients.get(booking.client).quota;
         for (kind, amount) in &booking.gathered {
-            self.quotas.give(quota, *kind, amount.wrapping_mul(sign));
+            self.quotas.give(None, *kind, amount.wrapping_mul(sign));
         }
 
-        let Some(quota) = quota else { return };
-        for (kind, amount) in &booking.missing {
+        let Some(quota) = self.clients.get(booking.client).quota else { return };
+        for (kind, amount) in &booking.guaranteed {
             self.quotas.consume(quota, *kind, amount.wrapping_mul(sign));
         }
-        for (kind, amount) in &booking.granted {
-            self.quotas.keep(quota, *kind, amount.wrapping_mul(-sign));
+        for (kind, amount) in &booking.kept {
+            self.quotas.keep(quota, *kind, amount.wrapping_mul(sign));
         }
     }
 }

@@ -490,15 +490,18 @@ impl Allocator {
     /// The most that a claim could get under its limit and the guarantees of other roles, once the tasks have
     /// ended for which it waits. Resources without an entry are unlimited.
     fn quota_within_patience(&mut self, key: &ClaimKey, review: &mut Review<'_>) -> Quantities {
-        // The lists of tasks are expensive, so they are read only if the present bounds are too low.
+        // The lists of tasks are expensive, so they are read only if their ends can change the answer.
+        let total = self.holds.claims[key].demand.total();
         let present = self.quota_of_claim(key);
-        if excess(&self.holds.claims[key].demand.total(), &present).is_empty() {
+        let headroom = self.quotas.lasting_headroom().target(&self.kinds).unwrap_or_default();
+        let may_lack_headroom = !excess(&total, &headroom).is_empty();
+        if excess(&total, &present).is_empty() && !may_lack_headroom {
             return present;
         }
 
         let own = self.clients.get(key.client).quota;
         let mut teams = Vec::from_iter(own.map(Some));
-        if self.quotas.has_unmet_guarantee() {
+        if may_lack_headroom {
             teams.push(None);
         }
         for team in &teams {
