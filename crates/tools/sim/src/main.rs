@@ -68,6 +68,9 @@ struct Arguments {
     /// Report failing seeds as they are, without shrinking them.
     #[arg(long)]
     no_shrink: bool,
+    /// Time after which the shrinking of a scenario ends with its best result so far.
+    #[arg(long, value_name = "SECONDS", default_value_t = 120, conflicts_with = "no_shrink")]
+    shrink_seconds: u64,
     /// Inject a known bug, to test that a check detects it.
     #[cfg(feature = "faults")]
     #[arg(long = "fault", value_name = "NAME", value_parser = fault)]
@@ -171,7 +174,9 @@ fn run_one(arguments: &Arguments, scenario: &Scenario) -> bool {
         // A simpler scenario need not fail much later.
         let short =
             Options { ends_at: report.map(|report| report.simulated_ms + SHRINK_SLACK_MS), ..options };
-        scenario.shrink(|candidate| failure_of(try_run(candidate, short).as_ref()) == failure)
+        let began = Instant::now();
+        let has_time = || began.elapsed().as_secs() < arguments.shrink_seconds;
+        scenario.shrink(|candidate| has_time() && failure_of(try_run(candidate, short).as_ref()) == failure)
     } else {
         scenario.clone()
     };
