@@ -66,8 +66,8 @@ impl Backlog {
         while self.wants_offers() {
             let Some(used) = task_resources(&self.work, room) else { break };
             let id = TaskId::from(format!("{}-{}", self.work.name, self.launched));
-            let spec = convert::task_spec(&id, &used, executor.clone(), self.launched);
-            let Some(rest) = room.checked_sub(&spec.resources) else { break };
+            let spec = convert::task_spec(&id, &used, self.work.role, executor.clone(), self.launched);
+            let Some(rest) = room.checked_sub(&spec.resources.without_allocation()) else { break };
 
             *room = rest;
             self.launched += 1;

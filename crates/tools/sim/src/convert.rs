@@ -39,18 +39,26 @@ pub(crate) fn resources(text: &str) -> Resources {
     parse_resources(text, &Role::any()).expect("texts are made here")
 }
 
-/// Creates a task with its opaque message, which contains the task id, the resources, the executor's message
-/// and the launch number (`life`) chosen by the scheduler.
-pub(crate) fn task_spec(task: &TaskId, used: &str, executor: Option<ExecutorSpec>, life: u64) -> TaskSpec {
+/// Creates a task with its opaque message, which contains the task id, the resources, the executor's message,
+/// the role and the launch number (`life`) chosen by the scheduler.
+pub(crate) fn task_spec(
+    task: &TaskId,
+    used: &str,
+    role: &str,
+    executor: Option<ExecutorSpec>,
+    life: u64,
+) -> TaskSpec {
     let own =
         executor.as_ref().map_or("", |executor| std::str::from_utf8(&executor.info).unwrap_or_default());
-    let info = format!("{task}|{used}|{own}|{life}");
-    TaskSpec { id: task.clone(), info: info.into(), resources: resources(used), executor }
+    let info = format!("{task}|{used}|{own}|{role}|{life}");
+    let resources = resources(used).allocated_to(&Role::from(role));
+    TaskSpec { id: task.clone(), info: info.into(), resources, executor }
 }
 
-/// Creates an executor with its opaque message, which contains its id and resources.
-pub(crate) fn executor_spec(id: &str, used: &str) -> ExecutorSpec {
-    ExecutorSpec { id: ExecutorId::from(id), info: format!("{id}/{used}").into(), resources: resources(used) }
+/// Creates an executor with its opaque message, which contains its id, resources and role.
+pub(crate) fn executor_spec(id: &str, used: &str, role: &str) -> ExecutorSpec {
+    let resources = resources(used).allocated_to(&Role::from(role));
+    ExecutorSpec { id: ExecutorId::from(id), info: format!("{id} {used} {role}").into(), resources }
 }
 
 /// Creates a volume from a disk resource.
@@ -133,9 +141,10 @@ pub(crate) fn read_task(info: &Bytes) -> TaskSpec {
     let id = parts.next().unwrap_or("");
     let used = parts.next().unwrap_or("");
     let own = parts.next().unwrap_or("");
+    let role = parts.next().unwrap_or("*");
     let life = parts.next().and_then(|life| life.parse().ok()).unwrap_or_default();
-    let executor = own.split_once('/').map(|(id, used)| executor_spec(id, used));
-    task_spec(&TaskId::from(id), used, executor, life)
+    let executor = if own.is_empty() { None } else { Some(read_executor(own.as_bytes())) };
+    task_spec(&TaskId::from(id), used, role, executor, life)
 }
 
 /// Parses the task id and the launch number from a message to an executor.
@@ -145,10 +154,11 @@ pub(crate) fn task_of(info: &Bytes) -> (TaskId, u64) {
     (read_task(info).id, life)
 }
 
-fn read_executor(info: &Bytes) -> ExecutorSpec {
-    let text = std::str::from_utf8(info).unwrap_or_default();
-    let (id, used) = text.split_once('/').unwrap_or((text, ""));
-    executor_spec(id, used)
+fn read_executor(info: &[u8]) -> ExecutorSpec {
+    let mut parts = std::str::from_utf8(info).unwrap_or_default().split(' ');
+    let id = parts.next().unwrap_or("");
+    let used = parts.next().unwrap_or("");
+    executor_spec(id, used, parts.next().unwrap_or("*"))
 }
 
 pub(crate) fn hostname(number: usize) -> Arc<str> {

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_state::{
     Command,
     command::{
-        AcceptOffers, AcknowledgeOperation, AcknowledgeUpdates, Acknowledgement, DeclineOffers,
+        AcceptOffers, AcknowledgeOperation, AcknowledgeUpdates, Acknowledgement, DeclineOffers, ExecutorSpec,
         FrameworkRoles, FrameworkSpec, Launch, Operation, Refuse, RequestKill, Subscribe, Teardown,
         ValidatedTask,
     },
@@ -90,6 +90,10 @@ impl Scheduler {
     pub(crate) fn begin(&mut self, framework: &FrameworkId, task: &TaskId) {
         self.has_final_state.insert((framework.clone(), task.clone()), false);
         self.spare.remove(task);
+    }
+
+    fn role(&self) -> &str {
+        self.spec.roles.first().expect("each scheduler has one role").as_str()
     }
 
     pub(crate) fn held_offers(&self) -> Vec<OfferId> {
@@ -379,9 +383,18 @@ impl World {
                 TaskId::from(format!("{TASK_PREFIX}{number}-{}", scheduler.named))
             }
         };
-        let executor = own.then(|| convert::executor_spec(&format!("executor-{number}"), "cpus:0.1;mem:32"));
-        let task = ValidatedTask::Valid(convert::task_spec(&id, "cpus:0.5;mem:128", executor, life));
-        Launch { agent: None, group: None, task }
+        let executor = own.then(|| self.executor_of(number));
+        let spec =
+            convert::task_spec(&id, "cpus:0.5;mem:128", self.schedulers[number].role(), executor, life);
+        Launch { agent: None, group: None, task: ValidatedTask::Valid(spec) }
+    }
+
+    fn executor_of(&self, number: usize) -> ExecutorSpec {
+        convert::executor_spec(
+            &format!("executor-{number}"),
+            "cpus:0.1;mem:32",
+            self.schedulers[number].role(),
+        )
     }
 
     /// Turns the launches into one task group.
@@ -389,8 +402,7 @@ impl World {
         for launch in launches {
             launch.group = Some(0);
             if let ValidatedTask::Valid(spec) = &mut launch.task {
-                let executor = || convert::executor_spec(&format!("executor-{number}"), "cpus:0.1;mem:32");
-                spec.executor.get_or_insert_with(executor);
+                spec.executor.get_or_insert_with(|| self.executor_of(number));
             }
         }
     }

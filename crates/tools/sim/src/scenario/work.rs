@@ -176,7 +176,7 @@ impl Work {
 
     /// The custom executor of a framework's tasks.
     pub(crate) fn executor(&self) -> Option<ExecutorSpec> {
-        self.has_executor.then(|| convert::executor_spec("executor", EXECUTOR))
+        self.has_executor.then(|| convert::executor_spec("executor", EXECUTOR, self.role))
     }
 
     /// The definition of a job's or a service's stack.
