@@ -140,7 +140,9 @@ impl World {
             let Service { name, is_global, has_check, has_image, .. } = *service;
             let plain =
                 Service { name, replicas, is_global, has_check, has_image, mounts, ..Service::default() };
-            *service = Service { version: FINAL_VERSION, cpus: 0.1, ..plain };
+
+            // The agent of a global slot may have no room for a second instance.
+            *service = Service { version: FINAL_VERSION, cpus: 0.1, stops_first: is_global, ..plain };
         }
     }
 

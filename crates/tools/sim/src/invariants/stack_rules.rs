@@ -33,6 +33,8 @@ pub(crate) struct StackRules {
     health: BTreeMap<TaskId, bool>,
     /// The time at which each instance was first retired.
     retired: BTreeMap<TaskId, Millis>,
+    /// The log index of the last step that a stack has taken without a service, by stack and service.
+    absent_at: BTreeMap<(String, String), u64>,
     /// The log index of the last restore. The checks do not know what the backup says of older tasks.
     restored_at: u64,
     /// Number of ready instances that were retired under the bound.
@@ -157,7 +159,19 @@ impl StackRules {
             return Ok(());
         }
 
-        let is_removed = |id| !stack.services.contains_key(SlotName::of_instance(id).service);
+        // A task can return with its agent after its service was removed, or removed and added again.
+        for key in self.requested.keys().filter(|(name, _)| *name == step.stack) {
+            if !stack.services.contains_key(&key.1) {
+                self.absent_at.insert(key.clone(), at.index);
+            }
+        }
+        let is_removed = |id| {
+            let service = SlotName::of_instance(id).service;
+            let absent_at = self.absent_at.get(&(step.stack.clone(), service.to_owned()));
+            let task = state.task(&stack.framework, id);
+            !stack.services.contains_key(service)
+                || task.zip(absent_at).is_some_and(|(task, index)| task.launch.index < *index)
+        };
         let are_retired = step.kills.iter().all(|id| self.retired.contains_key(id) || is_removed(id));
         require(are_retired, "only retired instances are killed", &step.kills)?;
         for launch in &step.launches {

@@ -22,6 +22,11 @@ pub(super) struct ExpectedStarts(BTreeMap<FrameworkId, (Millis, Millis)>);
 
 impl ExpectedStarts {
     pub(super) fn of(snapshot: &Snapshot<'_>) -> Self {
+        // A plan may be older than the removal of a quota.
+        if snapshot.state.quotas().next().is_some() {
+            return Self::default();
+        }
+
         let of_jobs = snapshot.holds.iter().filter(|hold| !hold.is_for_service);
         let known = of_jobs.filter_map(|hold| {
             Some((hold.framework.clone(), (time_until_start(snapshot, hold)?, hold.since)))

@@ -47,6 +47,8 @@ pub(super) struct SnapshotSummary {
     working: Vec<AgentId>,
     /// The least use of each team that has a quota.
     used: BTreeMap<String, i64>,
+    /// The greatest use of those teams.
+    charged: BTreeMap<String, i64>,
     /// The CPUs that are reserved for those teams.
     reserved: i64,
     /// The time for which the quotas, the reservations and the working agents had been the same.
@@ -75,6 +77,7 @@ impl SnapshotSummary {
             waiting,
             working: working.iter().map(|agent| agent.id.clone()).collect(),
             used: teams.iter().map(|team| ((*team).to_owned(), snapshot.least_use(team))).collect(),
+            charged: teams.iter().map(|team| ((*team).to_owned(), snapshot.greatest_use(team))).collect(),
             reserved: teams.iter().map(|team| snapshot.reserved_cpus(team, |_| true)).sum(),
             steady_for: deadlines.elapsed(("accounts", reservations, limits)),
         }
@@ -165,8 +168,10 @@ fn check_limit(snapshot: &Snapshot<'_>, framework: &FrameworkId, team: &str) -> 
         return None;
     }
 
-    // A job's next attempt uses the place that its slot has kept.
-    if last.used.get(team).is_none_or(|before| *before > limit && used <= *before) {
+    // A job's next attempt uses the place that its slot has kept, and a rollout the quota of a removed slot.
+    let before = *last.used.get(team)?;
+    let has_grown = used > before && snapshot.greatest_use(team) > last.charged[team];
+    if before > limit && !has_grown {
         return None;
     }
 
@@ -199,11 +204,7 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     let mut suspects = Vec::new();
     for slot in waiting_slots(snapshot) {
         let holds = snapshot.holds_of_others(&slot.stack.framework);
-        let offers = snapshot.state.offers().filter(|offer| offer.role.top_level() == slot.team());
-        let earlier = offers.filter(|offer| !is_among(offer, new) && offer.framework != slot.stack.framework);
-        let offered: i64 = earlier.map(|offer| Size::unreserved(&offer.resources).cpus).sum();
-        let has_quota = slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus + offered, &holds);
-        if !has_quota || !snapshot.guarantees_allow_slot(slot, slot.size.cpus, &holds) {
+        if !has_quota(snapshot, slot, new) {
             continue;
         }
         // The search for shared data on a new agent can outlast the 2 s if it must wait for another agent.
@@ -228,6 +229,25 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
         }
     }
     suspects
+}
+
+/// Returns true if limits and guarantees allow a slot beside all holds and the offers before the `new` ones.
+fn has_quota(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, new: &[OfferItem]) -> bool {
+    let mut offered = 0;
+    let mut offered_to_team = 0;
+    for offer in snapshot.state.offers().filter(|offer| !is_among(offer, new)) {
+        if offer.framework != slot.stack.framework {
+            let cpus = Size::unreserved(&offer.resources).cpus;
+            offered += cpus;
+            offered_to_team += if offer.role.top_level() == slot.team() { cpus } else { 0 };
+        }
+    }
+
+    // A new slot passes the hold of its own stack only for one task in each plan.
+    let all_holds: Vec<_> = snapshot.holds.iter().collect();
+    let holds = snapshot.holds_of_others(&slot.stack.framework);
+    (slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus + offered_to_team, &all_holds))
+        && snapshot.guarantees_allow_slot(slot, slot.size.cpus + offered, &holds)
 }
 
 fn is_among(offer: &Offer, items: &[OfferItem]) -> bool {

@@ -179,7 +179,15 @@ fn can_start_at_once(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     // A new agent must first be asked for shared data.
     let has_shared_data = slot.locations.iter().any(|location| matches!(location, Location::Shared(_)));
     let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
-    has_room && !has_offered_quota && has_headroom && !has_shared_data && !is_overloaded
+    // New data follows the slot of another service that has chosen an agent for it.
+    let may_follow_sibling = slot.has_new_data && awaited_cpus(snapshot, slot) > 0;
+
+    has_room
+        && !has_offered_quota
+        && has_headroom
+        && !has_shared_data
+        && !may_follow_sibling
+        && !is_overloaded
 }
 
 /// Returns the promise that names an obstacle for a slot that has room and quota.

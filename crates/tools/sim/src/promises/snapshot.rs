@@ -6,7 +6,7 @@ use mesarch_state::{
     State,
     model::{
         Agent, Task,
-        stack::{Location, Service, ServiceSpec, Slot, Stack, WaitReason},
+        stack::{Location, Pause, Service, ServiceSpec, Slot, Stack, WaitReason},
     },
 };
 use mesarch_types::{
@@ -276,8 +276,31 @@ impl<'a> Snapshot<'a> {
     /// Like [`Self::guarantees_allow`] for new work, which must also leave its team's guarantee to the slots
     /// that own it.
     pub(super) fn guarantees_allow_task(&self, team: &str, cpus: i64, holds: &[&Hold<'a>]) -> bool {
-        let owned = self.unused_guarantees(|other| other == team).min(self.kept_cpus(team));
+        let is_leaving = |(agent, occupant): &(&AgentFacts<'a>, &Occupant<'a>)| {
+            occupant.slot.is_some() && agent.record.administration.drain.is_some()
+        };
+        let leaving: i64 = self.occupants_of(team).filter(is_leaving).map(|(_, slot)| slot.size.cpus).sum();
+        let owned = self.unused_guarantees(|other| other == team).min(self.kept_cpus(team) + leaving);
         self.has_headroom(self.unused_guarantees(|other| other != team) + owned, cpus, holds)
+    }
+
+    /// Returns true if a hold waits for work that another team's guarantee replaces, although the ends of all
+    /// tasks would leave enough beside the guarantees.
+    pub(super) fn guarantee_takes_room_of(&self, hold: &Hold<'_>) -> bool {
+        let ends = |occupant: &Occupant<'_>| occupant.remaining().is_some();
+        let mut spare: i64 = self.open_agents().map(|agent| (agent.free + agent.occupied(ends)).cpus).sum();
+        let mut is_in_the_way = false;
+
+        for quota in self.state.quotas().filter(|quota| quota.role().as_str() != hold.role.top_level()) {
+            let team = quota.role().as_str();
+            let ending = || self.occupants_of(team).filter(|(agent, occupant)| agent.works && ends(occupant));
+            let staying = self.least_use(team) - ending().map(|(_, task)| task.size.cpus).sum::<i64>();
+            let lacking = (quota.guarantees().get("cpus").0 - staying).max(0);
+
+            spare -= lacking;
+            is_in_the_way |= lacking > 0 && ending().any(|(agent, _)| hold.places.contains(&agent.record.id));
+        }
+        is_in_the_way && spare >= hold.cpus()
     }
 
     fn unused_guarantees(&self, counts: impl Fn(&str) -> bool) -> i64 {
@@ -355,10 +378,14 @@ impl<'a> AgentFacts<'a> {
 
 /// The longest run time of a framework's tasks; `None` if they outlast the simulation.
 fn run_time(world: &World, framework: &FrameworkId) -> Option<Millis> {
+    // A restore pauses or forgets a stack, which then enforces no time limit.
+    let stack = world.master.state.stack_of(framework);
+    let is_managed = stack.is_some_and(|stack| matches!(stack.pause, None | Some(Pause::User)));
+    let reaches_limit =
+        |work: &Work| work.timeout_seconds.is_some_and(|limit| limit < work.seconds.1.min(ENDLESS_SECONDS));
+
     match world.works.get(framework) {
-        Some(work)
-            if work.timeout_seconds.is_some_and(|limit| limit < work.seconds.1.min(ENDLESS_SECONDS)) =>
-        {
+        Some(work) if reaches_limit(work) && is_managed => {
             work.time_limit().map(|limit| limit.saturating_add(Millis::from_secs(work.stop_seconds)))
         }
         Some(work) if work.seconds.1 >= ENDLESS_SECONDS => None,

@@ -134,13 +134,15 @@ impl<'a> Waiter<'a> {
             return false;
         }
 
-        let has_tasks = |waiter: &Self| snapshot.state.tasks_of(waiter.framework).next().is_some();
+        // The order counts when a task has just ended. The owner of that task may then have no share either.
+        let tasks = |waiter: &Self| snapshot.state.tasks_of(waiter.framework).count();
+        let keeps_share = tasks(other) > 1;
         if self.role == other.role {
-            return !has_tasks(self) && has_tasks(other);
+            return tasks(self) == 0 && keeps_share;
         }
 
         let team = self.role.top_level();
         let priority = snapshot.priority(team).cmp(&snapshot.priority(other.role.top_level()));
-        priority.is_gt() || (priority.is_eq() && snapshot.greatest_use(team) == 0 && has_tasks(other))
+        priority.is_gt() || (priority.is_eq() && snapshot.greatest_use(team) == 0 && keeps_share)
     }
 }

@@ -118,11 +118,15 @@ fn had_good_moment(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     programs.any(|program| program.command == BROKEN) || slot.service.outage_since.is_some_and(is_recent)
 }
 
-/// A drain is stuck if an instance that must move has no successor.
+/// A drain is stuck if an instance that must move has no successor, and does not stop.
 fn check_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines: &mut Deadlines) {
     let id = &agent.record.id;
-    let is_stuck =
-        |slot: &SlotFacts<'_>| must_move(snapshot, slot) && slot.tasks.iter().all(|task| task.agent == *id);
+    let is_stuck = |slot: &SlotFacts<'_>| {
+        let mut instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
+        must_move(snapshot, slot)
+            && slot.tasks.iter().all(|task| task.agent == *id)
+            && instances.any(|instance| instance.retirement.is_none())
+    };
     if !agent.record.administration.is_draining() || !snapshot.slots.iter().any(is_stuck) {
         return;
     }

@@ -217,6 +217,10 @@ fn check_end_of_hold(snapshot: &Snapshot<'_>, hold: &Hold<'_>, deadlines: &mut D
         return;
     }
 
+    if snapshot.guarantee_takes_room_of(hold) {
+        return;
+    }
+
     let mut agents = hold.places.iter().map(|id| snapshot.agent(id));
     if agents.all(|agent| agent.is_some_and(|agent| agent.is_open && agent.held(&others) == Size::default()))
     {
