@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_state::{
     Command, Outcome,
     command::OfferItem,
-    model::{Offer, Task},
+    model::{Offer, Task, stack::WaitReason},
 };
 use mesarch_types::{AgentId, FrameworkId, Millis, OfferId, Role};
 
@@ -24,6 +24,8 @@ const ROOM_GOES_TO_SLOTS: &str = "no later work gets the only room of a waiting 
 
 /// Time after a change of the quotas or of the agents in which older offers may still be used.
 const SETTLE_TIME: Millis = Millis::from_secs(30);
+/// The longest time from a plan to its commit.
+const PLAN_AGE_MAX: Millis = Millis(200);
 
 /// The CPUs of the newest instance of each slot, by its name.
 pub(crate) type Grants = BTreeMap<String, i64>;
@@ -35,6 +37,8 @@ pub(super) struct Launches {
     /// The log index of each framework's newest launch.
     newest: BTreeMap<FrameworkId, u64>,
     pub(super) last: SnapshotSummary,
+    /// The times and agents of the ends of tasks that a plan in flight may not know.
+    recent_ends: Vec<(Millis, AgentId)>,
     /// The offers that have taken the only room of a waiting slot, each with its framework and that slot.
     suspects: BTreeMap<OfferId, (FrameworkId, String)>,
 }
@@ -95,6 +99,14 @@ pub(super) fn check(world: &mut World, command: &Command, outcome: &Outcome) -> 
         _ => None,
     };
     let violations = framework.map(|framework| check_launches(world, &framework)).unwrap_or_default();
+
+    let recent_ends = &mut world.promises.launches.recent_ends;
+    recent_ends.retain(|(at, _)| world.now.saturating_sub(*at) <= PLAN_AGE_MAX);
+    if let Command::RecordUpdates(record) = command
+        && record.updates.iter().any(|update| update.latest.is_terminal())
+    {
+        recent_ends.push((world.now, record.agent.clone()));
+    }
 
     if let Command::IssueOffers(issued) = command
         && !world.promises.launches.last.waiting.is_empty()
@@ -204,7 +216,8 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     let mut suspects = Vec::new();
     for slot in waiting_slots(snapshot) {
         let holds = snapshot.holds_of_others(&slot.stack.framework);
-        if !has_quota(snapshot, slot, new) {
+        // A slot claims no agent on which a sibling has its port. It must first learn of that sibling's end.
+        if !has_quota(snapshot, slot, new) || slot.wait() == Some(WaitReason::LimitPerAgent) {
             continue;
         }
         // The search for shared data on a new agent can outlast the 2 s if it must wait for another agent.
@@ -219,6 +232,12 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
         }
 
         for agent in snapshot.candidates(slot) {
+            // The plan may have seen only the first of several ends.
+            let recent_ends = &snapshot.world.promises.launches.recent_ends;
+            if recent_ends.iter().filter(|(_, id)| *id == agent.record.id).count() > 1 {
+                continue;
+            }
+
             let offers = agent.record.offers.iter().filter_map(|offer| snapshot.state.offer(offer));
             for offer in offers.filter(|offer| is_among(offer, new) && comes_later(snapshot, offer, slot)) {
                 let taken = agent.offered - Size::unreserved(&offer.resources) + agent.held(&holds);
@@ -278,8 +297,13 @@ fn comes_later(snapshot: &Snapshot<'_>, offer: &Offer, slot: &SlotFacts<'_>) -> 
 fn check_suspects(snapshot: &Snapshot<'_>, launcher: &FrameworkId) -> Option<Violation> {
     for (offer, (framework, name)) in &snapshot.world.promises.launches.suspects {
         let is_used = framework == launcher && snapshot.state.offer(offer).is_none();
-        let mut slots = waiting_slots(snapshot);
-        if is_used && slots.any(|slot| slot.name.to_string() == *name && !snapshot.has_room(slot, &[])) {
+        let Some(slot) = waiting_slots(snapshot).find(|slot| slot.name.to_string() == *name) else {
+            continue;
+        };
+
+        // Another new slot may have taken the quota meanwhile.
+        let has_quota = slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus, &[]);
+        if is_used && has_quota && !snapshot.has_room(slot, &[]) {
             return Some(Violation::new(ROOM_GOES_TO_SLOTS, format!("{launcher} takes the room of {name}")));
         }
     }
