@@ -14,10 +14,10 @@ use crate::{
     context::{Member, ServiceView, Target},
     data, level_1,
     orders::Retirement,
-    replacement::{blocked_until, is_in_restart_delay, is_in_stall_delay, must_return, stops_first},
+    replacement::{blocked_until, is_in_restart_delay, must_return, stops_first},
     rollout,
     spread::Spread,
-    unknown,
+    stalls, unknown,
 };
 
 /// The needs of one slot.
@@ -165,7 +165,7 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
     let is_useless = !instance.is_ready() && !old.reason.is_drawback() && !may_be_migrating(view, old);
     if is_useless || must_leave(view, target.slot, instance) {
         Need::Stop(old)
-    } else if is_in_stall_delay(view, target) {
+    } else if !view.context.is_due(stalls::delayed_until(view, target)) {
         Need::Wait(WaitReason::Stalls)
     } else if stops_first(view, instance)
         || !instance.is_ready()
@@ -187,7 +187,7 @@ fn may_be_migrating(view: &ServiceView<'_>, old: Retirement<'_>) -> bool {
 }
 
 fn need_of_empty_slot<'a>(view: &ServiceView<'a>, target: Target<'a>) -> Need<'a> {
-    if is_in_stall_delay(view, target) {
+    if !view.context.is_due(stalls::delayed_until(view, target)) {
         return Need::Wait(WaitReason::Stalls);
     }
     if awaits_return(view, target) {

@@ -9,7 +9,7 @@ use mesarch_state::{
     State,
     model::{
         Task,
-        stack::{Instance, Phase, Service, ServiceSpec, Slot, SlotId, Stack},
+        stack::{Fingerprint, Instance, Phase, Service, ServiceSpec, Slot, SlotId, Stack},
     },
 };
 use mesarch_types::{AgentId, ConditionsByAgent, Millis, PatternCache, TaskId, WallMillis, data::DataUse};
@@ -180,6 +180,8 @@ pub(crate) struct ServiceView<'a> {
     by_agent: BTreeMap<&'a AgentId, Vec<SlotId>>,
     /// Cache of [`Self::trusts_readiness`], which reads all slots and decodes the template.
     trusts_readiness: OnceCell<bool>,
+    /// Cache of `stalls.rs`, which may read all agents.
+    pub(crate) suspects: OnceCell<BTreeMap<Fingerprint, Millis>>,
 }
 
 impl<'a> ServiceView<'a> {
@@ -201,7 +203,16 @@ impl<'a> ServiceView<'a> {
             }
         }
 
-        Some(Self { context, name, service, spec, by_slot, by_agent, trusts_readiness: OnceCell::new() })
+        Some(Self {
+            context,
+            name,
+            service,
+            spec,
+            by_slot,
+            by_agent,
+            trusts_readiness: OnceCell::new(),
+            suspects: OnceCell::new(),
+        })
     }
 
     /// All instances of a slot.

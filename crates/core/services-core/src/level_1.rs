@@ -1,4 +1,4 @@
-//! The wait after the removal of an agent at feature level 1, where the state cannot remember a writer.
+//! The waits of feature level 1, where the state remembers no writers, and counts stalls for each slot.
 
 use mesarch_state::LEVEL_2;
 use mesarch_types::Millis;
@@ -10,6 +10,18 @@ use crate::{
 
 /// Time beyond the grace period that a removed agent gets to learn of its removal, and to kill a program.
 const KILL_MARGIN: Millis = Millis::from_secs(5);
+/// Time for which a slot waits after its second stall in a row, and after each further one.
+const STALL_DELAY: Millis = Millis::from_secs(300);
+
+/// The cluster time until which a slot waits after its own stalls.
+pub(crate) fn end_of_stall_delay(target: Target<'_>) -> Millis {
+    match target.slot.stalls_of_level_1 {
+        Some(stalls) if stalls.count > 1 && stalls.fingerprint == target.spec.template.fingerprint => {
+            stalls.last_at.saturating_add(STALL_DELAY)
+        }
+        _ => Millis::ZERO,
+    }
+}
 
 /// The cluster time by which a removed agent has probably stopped the slot's writer of shared data.
 pub(crate) fn end_of_grace(view: &ServiceView<'_>, target: Target<'_>) -> Millis {

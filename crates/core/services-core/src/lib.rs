@@ -28,7 +28,7 @@
 //! | borrowing | `preemptible.rs` | What must a preemptible stack do without? |
 //! | warnings | `warnings.rs` | May further replicas harm the data of a service? |
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
-//! | instances | `data.rs`, `replacement.rs`, `level_1.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
+//! | instances | `data.rs`, `replacement.rs`, `level_1.rs`, `stalls.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
 //! | guarantees | `headroom.rs` | Do the guarantees of other teams allow an offer? |
 //! | spare room | `spare_room.rs` | Would the instances of a lost agent fit on the others? |
@@ -95,6 +95,7 @@ mod schedule;
 mod simulation;
 mod spare_room;
 mod spread;
+mod stalls;
 mod survey;
 mod tags;
 mod task;

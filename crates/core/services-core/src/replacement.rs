@@ -1,5 +1,5 @@
-//! The earliest time for the successor of an instance. A successor must not write beside its predecessor,
-//! a program that crashes must not restart in a tight loop, and one that stalls machines must not reach all.
+//! The earliest time for the successor of an instance. A successor must not write beside its predecessor, and
+//! a program that crashes must not restart in a tight loop.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_proto::fields;
@@ -16,11 +16,6 @@ const BACKOFF_BASE_MIN: Millis = Millis(100);
 
 /// Default time for which an agent is silent before its instances are replaced.
 const REPLACE_AFTER: Millis = Millis::from_secs(10);
-
-/// Number of stalls in a row from which a slot waits. A single one is probably a coincidence.
-const STALLS_UNTIL_DELAY: u32 = 2;
-/// Time for which the slot then waits after each stall.
-const STALL_DELAY: Millis = Millis::from_secs(300);
 
 /// Returns true if no other instance of its slot may run beside this one.
 pub(crate) fn stops_first(view: &ServiceView<'_>, instance: &Instance) -> bool {
@@ -79,22 +74,6 @@ pub(crate) fn awaited_until(view: &ServiceView<'_>, instance: &Instance) -> Mill
         _ if may_still_write => Millis::FOREVER,
         _ => Millis::ZERO,
     }
-}
-
-/// Returns true if a slot must wait, because its next instance may stall another machine.
-pub(crate) fn is_in_stall_delay(view: &ServiceView<'_>, target: Target<'_>) -> bool {
-    stall_delay_end(target).is_some_and(|end| !view.context.is_due(end))
-}
-
-/// The cluster time until which a slot waits after its stalls. Another template may be the fix, so it does
-/// not wait.
-pub(crate) fn stall_delay_end(target: Target<'_>) -> Option<Millis> {
-    let stalls = target.slot.stalls?;
-    if stalls.count < STALLS_UNTIL_DELAY || stalls.fingerprint != target.spec.template.fingerprint {
-        return None;
-    }
-
-    Some(stalls.last_at.saturating_add(STALL_DELAY))
 }
 
 /// The cluster time until which a slot waits, because a writer on a gone agent may still use its data.

@@ -14,10 +14,10 @@ use crate::{
     agents::filter,
     context::{Context, Member, ServiceView},
     data, job, level_1, placement, queue,
-    replacement::{awaited_until, blocked_until, restart_time, stall_delay_end},
+    replacement::{awaited_until, blocked_until, restart_time},
     rollout,
     schedule::Schedule,
-    survey, transition,
+    stalls, survey, transition,
 };
 
 /// Interval of decisions that depend on agents whose changes do not wake the stack.
@@ -141,8 +141,8 @@ impl Wakeup {
                 self.wake_at(blocked_until(view, target));
                 self.wake_at(level_1::end_of_grace(view, target));
             }
-            if let Some(end) = view.target(*id).and_then(stall_delay_end) {
-                self.wake_at(end);
+            if let Some(target) = view.target(*id) {
+                self.wake_at(stalls::delayed_until(view, target));
             }
             if let Some(deadline) = placement::choice::best_offer_deadline(slot) {
                 self.wake_at(deadline);
@@ -251,7 +251,6 @@ fn depends_on_agents(view: &ServiceView<'_>, slot: SlotId, reason: WaitReason) -
         // decide whether the slot's instance stops first.
         WaitReason::OtherSlots
         | WaitReason::RestartDelay
-        | WaitReason::Stalls
         | WaitReason::SingleWriter
         | WaitReason::AbandonedWriter
         | WaitReason::Predecessor

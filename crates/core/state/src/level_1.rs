@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mesarch_types::{AgentId, FrameworkId, Role, demand::level_1::Wait};
+use mesarch_types::{AgentId, FrameworkId, Millis, Role, demand::level_1::Wait};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -17,7 +17,7 @@ use crate::{
     change::Change,
     model::{
         Agent, TaskKey,
-        stack::{Service, SlotId, Stack},
+        stack::{Fingerprint, Instance, Service, SlotId, Stack},
     },
 };
 
@@ -27,6 +27,35 @@ pub struct RecordWaits {
     /// The waits that have changed; `None` for those that have ended.
     #[n(0)]
     pub waits: Vec<(FrameworkId, Role, Option<Wait>)>,
+}
+
+/// The consecutive instances of one slot whose agents fell silent within a minute of their start.
+#[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
+pub struct SlotStalls {
+    /// Hash of their template.
+    #[n(0)]
+    pub fingerprint: Fingerprint,
+    /// Number of instances.
+    #[n(1)]
+    pub count: u32,
+    /// Cluster time at which the last silence was recorded.
+    #[n(2)]
+    pub last_at: Millis,
+}
+
+impl Service {
+    pub(crate) fn count_stalls_of_slot(&mut self, now: Millis, instance: &Instance, is_stall: bool) {
+        let fingerprint = instance.fingerprint;
+        if is_stall && let Some(slot) = self.slot_mut(instance.slot) {
+            let earlier = slot.stalls_of_level_1.filter(|stalls| stalls.fingerprint == fingerprint);
+            let count = earlier.map_or(1, |stalls| stalls.count.saturating_add(1));
+            slot.stalls_of_level_1 = Some(SlotStalls { fingerprint, count, last_at: now });
+        } else if instance.has_lived(now)
+            && let Some(slot) = self.slot_mut(instance.slot)
+        {
+            slot.stalls_of_level_1.take_if(|stalls| stalls.fingerprint == fingerprint);
+        }
+    }
 }
 
 impl State {

@@ -38,7 +38,7 @@ use crate::{
         held::{held, least_lacking},
         supply::Supply,
     },
-    pull,
+    pull, stalls,
 };
 
 /// Maximum number of a service's slots for which one step chooses an agent: its launches, and those of the
@@ -98,6 +98,8 @@ fn check_turn(view: &ServiceView<'_>, target: Target<'_>, chosen: &Chosen<'_>) -
         && is_interchangeable(view, target)
     {
         Err(*reason)
+    } else if chosen.count > 0 && stalls::is_suspect(view, target) {
+        Err(WaitReason::Stalls)
     } else if chosen.resolving.contains(&target.revision) {
         Err(WaitReason::Digest)
     } else if chosen.count >= CHOICES_MAX {

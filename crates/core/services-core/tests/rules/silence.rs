@@ -102,6 +102,7 @@ fn rule_11_an_excused_agent_keeps_its_instances_until_it_is_unreachable() {
 #[test]
 fn rule_11_the_first_agent_that_returns_from_a_common_outage_waits_for_the_others() {
     let mut cluster = Cluster::with(&[web("v1")]);
+    cluster.run(10);
     let agents = ["web.1", "web.2", "web.3"].map(|slot| cluster.task(slot).agent);
     for agent in &agents {
         cluster.silence(agent, true);

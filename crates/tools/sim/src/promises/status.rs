@@ -37,7 +37,7 @@ const REPORT_AFTER: Millis = Millis::from_secs(80);
 const READ_EVERY: Millis = Millis::from_secs(20);
 /// Time for which a reason may be outdated.
 const OUTDATED_SECONDS: u64 = 30;
-/// The wait after repeated stalls.
+/// The wait before the first trial of a program that may stall machines.
 const STALL_SECONDS: u64 = 300;
 
 pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
@@ -163,13 +163,16 @@ fn check_reason(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
             return deadlines.expect(REASON_IS_TRUE, longest.0 / 1000 + OUTDATED_SECONDS, subject, since);
         }
         WaitReason::Stalls => {
-            let stalls = slot.record.stalls.map(|stalls| stalls.count);
-            return deadlines.expect(
-                REASON_IS_TRUE,
-                STALL_SECONDS + OUTDATED_SECONDS,
-                subject,
-                (since, stalls),
-            );
+            let stalls = slot.service.stalls.iter().map(|stalls| stalls.last_at).max();
+            let failed_trials = slot.service.stalls.iter().map(|stalls| stalls.failed_trials).max();
+            let seconds = (STALL_SECONDS << failed_trials.unwrap_or(0)) + OUTDATED_SECONDS;
+
+            // The next trial may have begun in another slot.
+            let tasks: Vec<_> = slot.service.instances.keys().collect();
+            if awaited_cpus(snapshot, slot) == 0 {
+                deadlines.expect(REASON_IS_TRUE, seconds, subject, (since, stalls, tasks));
+            }
+            return;
         }
         WaitReason::Predecessor if !may_have_predecessor(snapshot, slot) => {
             return deadlines.expect(PREDECESSOR_EXISTS, OUTDATED_SECONDS, subject, since);

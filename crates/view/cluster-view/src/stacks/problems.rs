@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_services_core::SinglePoint;
-use mesarch_state::model::stack::{Pause, Phase, WaitReason};
+use mesarch_state::model::stack::{Pause, Phase};
 use mesarch_types::{
     WallMillis,
     text::{first_few, reports_full_disk},
@@ -229,25 +229,20 @@ fn name_others<'a>(problem: &mut Problem, services: impl Iterator<Item = &'a Ser
     }
 }
 
-/// Names the slots of a stack that wait because they may stall their machines.
+/// Names the services of a stack that wait because they may stall their machines.
 fn of_stalls(row: &StackRow) -> Option<Problem> {
     let stack = &row.stack.name;
-    let first = row
-        .services
-        .iter()
-        .find(|service| service.record.slots.values().any(|slot| stalls_machines(slot)))?;
+    let waits = |service: &&ServiceRow| service.record.slots.values().any(|slot| stalls_machines(slot));
+    let services: Vec<_> = row.services.iter().filter(waits).collect();
+    let first = services.first()?;
 
-    let mut names = Vec::new();
-    for service in &row.services {
-        let slots = service.record.slots.iter().filter(|(_, slot)| stalls_machines(slot));
-        names.extend(slots.map(|(id, _)| format!("{stack}/{}.{}", service.name, id.shown_number())));
-    }
-
-    let (cause, subject) = match &names[..] {
-        [name] => (format!("Slot {name} may stall its machines"), "It"),
-        _ => (format!("Slots {} may stall their machines", first_few(&names)), "Each"),
+    let names: Vec<_> = services.iter().map(|service| format!("{stack}/{}", service.name)).collect();
+    let cause = match &names[..] {
+        [name] => format!("Service {name} may stall its machines"),
+        _ => format!("Services {} may stall their machines", first_few(&names)),
     };
-    let consequence = format!("{subject} {}", WaitReason::Stalls);
+    let consequence = "Agents fell silent within a minute of a start. Until an instance has lived for a minute, \
+                       only one starts at a time, after five minutes or more";
     let remedy = format!(
         "Deploy a fix, such as a memory limit. If the agents failed for another reason, \
          `mesarch service restart {stack}/{}` ends the wait",

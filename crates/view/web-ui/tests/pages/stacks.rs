@@ -322,7 +322,7 @@ fn a_new_service_is_a_problem_if_it_is_not_ready_after_a_minute() {
 }
 
 #[test]
-fn a_slot_that_stalls_its_machines_is_named_even_beside_a_ready_instance() {
+fn a_service_that_stalls_its_machines_is_named_even_beside_a_ready_instance() {
     let mut shop = Shop::new(service(1), false);
     let task = shop.launch(None);
     shop.report(&task, Some(true));
@@ -330,7 +330,7 @@ fn a_slot_that_stalls_its_machines_is_named_even_beside_a_ready_instance() {
     assert_eq!(shop.problems_after(0), MISSING);
 
     let problem = shop.view_after(0).problems(&healthy()).remove(0);
-    assert_contains(&problem.cause, "Slot shop/web.1 may stall");
+    assert_contains(&problem.cause, "Service shop/web may stall");
     assert_contains(&problem.remedy, "`mesarch service restart shop/web`");
 }
 

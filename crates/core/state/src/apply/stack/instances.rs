@@ -12,7 +12,7 @@ use mesarch_proto::{
 use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Reason, TaskState, data::MountRefusal};
 use prost::Message;
 
-use super::{interruptions, runs::container_of, stalls};
+use super::{interruptions, runs::container_of};
 use crate::{
     apply_context::ApplyContext,
     change::Change,
@@ -117,12 +117,13 @@ impl ApplyContext<'_> {
     /// Makes an instance prove again that it is stable. It may have failed while its agent was disconnected.
     pub(crate) fn restart_monitor(&mut self, (framework, task): &TaskKey) -> Option<()> {
         let at = self.at;
+        let level = self.state.level();
         let stack = self.stack_mut_of(framework)?;
         let (name, instance) = stack.instance(task).map(|(name, instance)| (name, instance.clone()))?;
 
         let service = stack.service_mut(name)?;
         service.reset_backoff(at, &instance);
-        service.reset_stalls(at.now, &instance);
+        service.track_stalls(level, at.now, &instance, false);
         Arc::make_mut(service.instances.get_mut(task)?).ready_since = instance.ready_since.map(|_| at.now);
         Some(())
     }
@@ -141,13 +142,14 @@ impl ApplyContext<'_> {
         };
 
         let at = self.at;
+        let level = self.state.level();
         let agent = self.state.agent(&task.agent);
         let silence = agent.and_then(|agent| agent.silence);
         let is_reachable = agent.is_some() && silence.is_none() && self.state.tasks.contains_key(key);
         let host = self.state.host_of(&task.agent).to_owned();
         self.record_start(&task);
         if let Some(stack) = self.stack_mut_of(&task.framework) {
-            stack.update_instance(at, &task, is_reachable, silence, &host);
+            stack.update_instance(at, level, &task, is_reachable, silence, &host);
         }
 
         // This comes last, because it drops the report of the instance.
@@ -238,9 +240,10 @@ impl ApplyContext<'_> {
         }
 
         let at = self.at;
+        let level = self.state.level();
         let host = self.state.host_of(&task.agent).to_owned();
         if let Some(stack) = self.stack_mut_of(&task.framework)
-            && let Some((kind, text)) = stack.remove_instance(at, task)
+            && let Some((kind, text)) = stack.remove_instance(at, level, task)
         {
             stack.record_instance(at, kind, &task.spec.id, &host, &text);
             if let Some((service, ..)) = stack.parse_task_id(&task.spec.id) {
@@ -255,6 +258,7 @@ impl Stack {
     fn update_instance(
         &mut self,
         at: CommandStamp,
+        level: u32,
         task: &Task,
         is_reachable: bool,
         silence: Option<Silence>,
@@ -283,12 +287,8 @@ impl Stack {
 
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
-        let is_stall = silence.is_some_and(|silence| stalls::is_stall(&before, silence));
-        if is_stall {
-            service.count_stall(at.now, &before);
-        } else {
-            service.reset_stalls(at.now, &before);
-        }
+        let is_stall = silence.is_some_and(|silence| before.is_stall(silence));
+        service.track_stalls(level, at.now, &before, is_stall);
 
         let ready_since = if is_ready { before.ready_since.or(Some(at.now)) } else { None };
         service.instances.insert(
@@ -342,7 +342,7 @@ impl Stack {
     }
 
     /// Removes the record of an ended task. Returns the event.
-    fn remove_instance(&mut self, at: CommandStamp, task: &Task) -> Option<(EventKind, String)> {
+    fn remove_instance(&mut self, at: CommandStamp, level: u32, task: &Task) -> Option<(EventKind, String)> {
         let id = &task.spec.id;
         let (name, instance) = self.instance(id).map(|(name, instance)| (name, instance.clone()))?;
         let spec = self.current_spec(name).cloned();
@@ -369,7 +369,7 @@ impl Stack {
         }
 
         service.reset_backoff(at, &instance);
-        service.reset_stalls(at.now, &instance);
+        service.track_stalls(level, at.now, &instance, false);
         if let Some(run) = service.runs.iter_mut().find(|run| run.number == instance.slot.run) {
             run.last_task = Some(id.clone());
         }

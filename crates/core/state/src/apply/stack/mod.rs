@@ -14,7 +14,6 @@ mod outages;
 mod places;
 mod runs;
 mod shutdown_delays;
-mod stalls;
 mod step;
 mod volumes;
 mod writers;
@@ -251,7 +250,7 @@ impl Stack {
 }
 
 impl Service {
-    fn slot_mut(&mut self, id: SlotId) -> Option<&mut Slot> {
+    pub(crate) fn slot_mut(&mut self, id: SlotId) -> Option<&mut Slot> {
         self.slots.get_mut(&id).map(Arc::make_mut)
     }
 

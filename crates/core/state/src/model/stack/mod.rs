@@ -15,6 +15,7 @@ mod run_request;
 mod run_tasks;
 mod service;
 mod since_backup;
+mod stalls;
 mod volume;
 mod writers;
 
@@ -40,10 +41,11 @@ pub(crate) use removed::RemovedStack;
 pub use run_request::RunRequest;
 pub use run_tasks::{RunTasks, TaskResult};
 pub use service::{
-    Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId, Stalls,
+    Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId,
     StopReason, WaitReason,
 };
 pub use since_backup::SinceBackup;
+pub use stalls::Stalls;
 pub use volume::{Location, Volume};
 pub use writers::AbandonedWriter;
 

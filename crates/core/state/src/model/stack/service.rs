@@ -6,7 +6,8 @@ use mesarch_types::{AgentId, Millis, Quantities, Resources, TaskId, WallMillis, 
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::{Fingerprint, Location, RunRequest, RunTasks, ServiceSpec};
+use super::{Fingerprint, Location, RunRequest, RunTasks, ServiceSpec, Stalls};
+use crate::level_1::SlotStalls;
 
 /// A service or job. The record outlasts its definition until its instances have ended.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
@@ -77,6 +78,9 @@ pub struct Service {
     /// [declaration](ServiceSpec::replicas_share_data) for that.
     #[cbor(n(23), default, skip_if = "cbor::is_default")]
     pub has_replicas_of_level_1: bool,
+    /// The evidence for and against the newest templates, the newest first.
+    #[cbor(n(24), default, skip_if = "cbor::is_default")]
+    pub stalls: Vec<Stalls>,
 }
 
 /// An image that a job can run while its registry is down.
@@ -198,9 +202,9 @@ pub struct Slot {
     /// slot.
     #[n(8)]
     pub place: Option<Place>,
-    /// Set from a stall until an instance of the same template has run for a minute.
+    /// Replaced by [`Service::stalls`] at feature level 2.
     #[n(9)]
-    pub stalls: Option<Stalls>,
+    pub stalls_of_level_1: Option<SlotStalls>,
     /// The part of `failures` that the template in force has caused, and not an agent or a user.
     #[n(10)]
     pub own_failures: u32,
@@ -265,21 +269,6 @@ impl Slot {
         self.failures = 0;
         self.own_failures = 0;
     }
-}
-
-/// The consecutive instances of a slot whose agents fell silent within a minute of their start. Their program
-/// may stall its machine.
-#[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
-pub struct Stalls {
-    /// Hash of their template.
-    #[n(0)]
-    pub fingerprint: Fingerprint,
-    /// Number of instances.
-    #[n(1)]
-    pub count: u32,
-    /// Cluster time at which the last silence was recorded.
-    #[n(2)]
-    pub last_at: Millis,
 }
 
 /// The resources that a slot holds on an agent, with or without an instance. The tasks of the slot on that
@@ -378,7 +367,7 @@ pub struct Instance {
     /// Cluster time of the first TASK_RUNNING. The pull of an image can delay it for minutes.
     #[n(13)]
     pub started_at: Option<Millis>,
-    /// True if the instance was counted in the [`Stalls`] of its slot.
+    /// True if the instance was counted in the [`Stalls`] of its template.
     #[n(14)]
     pub has_stalled: bool,
     /// True if the instance is ready, or was at some time.
@@ -702,7 +691,7 @@ pub enum WaitReason {
     #[error("the gang is larger than all matching agents together, or than the quota")]
     #[n(50)]
     GangTooLarge,
-    #[error("waits five minutes, because twice in a row its agent fell silent within a minute of its start")]
+    #[error("waits for a trial, because machines fell silent within a minute of starting its program")]
     #[n(26)]
     Stalls,
     #[error("the stack has used other data since the backup; deploy the newest file")]
