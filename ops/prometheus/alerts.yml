@@ -82,7 +82,7 @@ groups:
         expr: max by (job) (max_over_time(mesarch_cluster_problems{code="history_lost"}[1m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: '{{ $labels.job }} has lost committed changes that some masters still have'
+          summary: '{{ $labels.job }} has lost committed changes'
           runbook: ops/docs/reference/alerts.md#mesarchhistorylost
 
       - alert: MesarchStateInvalid

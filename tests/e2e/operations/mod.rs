@@ -5,6 +5,7 @@ pub(crate) mod data_dir;
 mod drains;
 mod feature_levels;
 mod incident_review;
+mod lost_history;
 mod members;
 pub(crate) mod restore;
 mod start_faults;

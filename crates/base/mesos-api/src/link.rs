@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use mesarch_proto::{link, mesos::v1};
 use mesarch_types::{
-    ClusterId, Epoch, FencingToken, LaunchId, ResourceVersion, Resources, TaskKey, UpdateUuid, valid_text_id,
+    ClusterId, Epoch, FencingToken, LaunchId, LogPosition, ResourceVersion, Resources, TaskKey, UpdateUuid, valid_text_id,
 };
 use prost::Message;
 
@@ -83,6 +83,22 @@ pub fn encode_fence(fence: &FencingToken) -> link::Fence {
 pub fn decode_fence(fence: &link::Fence) -> Result<FencingToken, InvalidField> {
     let cluster = ClusterId::try_from(&fence.cluster[..]).map_err(|_| InvalidField("fence.cluster"))?;
     Ok(FencingToken { cluster, incarnation: fence.incarnation, term: fence.term })
+}
+
+/// Converts a position in the log; `None` for the default.
+pub fn encode_position(position: LogPosition) -> Option<link::LogPosition> {
+    if position == LogPosition::default() {
+        return None;
+    }
+
+    let LogPosition { incarnation, term, index } = position;
+    Some(link::LogPosition { incarnation, term, index })
+}
+
+/// Reads a position in the log.
+pub fn decode_position(position: Option<link::LogPosition>) -> LogPosition {
+    let link::LogPosition { incarnation, term, index } = position.unwrap_or_default();
+    LogPosition { incarnation, term, index }
 }
 
 /// Converts the version of an agent's resources.

@@ -289,6 +289,20 @@ impl fmt::Display for LaunchId {
 #[cbor(transparent)]
 pub struct Epoch(#[n(0)] pub u64);
 
+/// Identifies an entry of the masters' log. Later entries compare as greater.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct LogPosition {
+    /// Incarnation of the cluster.
+    #[n(0)]
+    pub incarnation: u64,
+    /// The Raft term of the entry.
+    #[n(1)]
+    pub term: u64,
+    /// The log index of the entry.
+    #[n(2)]
+    pub index: u64,
+}
+
 /// Fencing token of a leader. An agent stores the highest token that it has seen, and rejects messages with a
 /// lower one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]

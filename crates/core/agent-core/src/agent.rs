@@ -7,7 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, Resources, TaskKey,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, Reason, Resources, TaskKey,
 };
 
 use crate::{
@@ -202,8 +202,8 @@ impl Agent {
         match input {
             Input::LinkOpened { link } => self.link_opened(&mut out, link),
             Input::LinkClosed { link } => self.link_closed(&mut out, link),
-            Input::Master { link, fence, message } => {
-                self.handle_master_message(&mut out, link, fence, message)
+            Input::Master { link, fence, index, message } => {
+                self.handle_master_message(&mut out, link, fence, index, message)
             }
             Input::LaunchFailed { run, message } => self.launch_failed(&mut out, &run, &message),
             Input::LaunchAbandoned { run, tasks, message } => {
@@ -295,6 +295,7 @@ impl Agent {
         out: &mut StepOutput,
         link: u64,
         fence: FencingToken,
+        index: u64,
         message: MasterMessage,
     ) {
         if self.ended.is_some() || self.link.is_none_or(|newest| newest.number != link) {
@@ -303,6 +304,11 @@ impl Agent {
         if let Err(why) = self.check_fencing_token(out, fence) {
             out.outputs.push(Output::CloseLink { link, why });
             return;
+        }
+
+        let position = LogPosition { incarnation: fence.incarnation, term: fence.term, index };
+        if index > 0 && message.is_order() && position > self.durable.obeyed {
+            self.commit(out, Record::Obeyed(position));
         }
 
         match message {

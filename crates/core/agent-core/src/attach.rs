@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, FencingToken, FrameworkId, LaunchId, Millis, ResourceVersion, TaskKey, TaskState, UpdateUuid,
+    AgentId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, ResourceVersion, TaskKey, TaskState, UpdateUuid,
     digest::{DIGEST_FORM, SetHash, task_hash},
 };
 
@@ -35,6 +35,8 @@ pub struct Hello {
     pub inventory_wanted: bool,
     /// The highest fence that the agent has accepted.
     pub highest: Option<FencingToken>,
+    /// The newest log entry that the agent has obeyed. Masters that lack it have lost history.
+    pub obeyed: LogPosition,
     /// Version of the resource changes that the agent has stored. The default value if it has never received
     /// any, or if it has not wiped all destroyed volumes yet.
     pub stored: ResourceVersion,
@@ -108,6 +110,7 @@ impl Agent {
             listed,
             inventory_wanted,
             highest: self.durable.fence,
+            obeyed: self.durable.obeyed,
             stored: self.confirmed_resources(),
         }
     }

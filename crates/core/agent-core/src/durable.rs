@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Resources, TaskId, TaskKey,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Resources, TaskId, TaskKey,
     TaskState, UpdateUuid,
 };
 
@@ -29,6 +29,8 @@ pub struct DurableState {
     pub agent: Option<AgentId>,
     /// The highest fence that the agent has accepted.
     pub fence: Option<FencingToken>,
+    /// The newest log entry that the agent has obeyed; the default if it has recorded none.
+    pub obeyed: LogPosition,
     /// Operations applied to the agent's resources, as last received from the leader.
     pub resources: ResourceFacts,
     /// Frameworks that have tasks or executors on this agent.
@@ -96,6 +98,7 @@ impl DurableState {
         match record {
             Record::Identity(agent) => self.agent = Some(agent.clone()),
             Record::Fence(fence) => self.fence = Some(*fence),
+            Record::Obeyed(position) => self.obeyed = *position,
             Record::Resources(facts) => self.resources = facts.clone(),
             Record::Framework(spec) => self.put_framework(spec),
             Record::FrameworkEnding(id) => {
@@ -136,6 +139,9 @@ impl DurableState {
         let mut records = Vec::new();
         records.extend(self.agent.iter().cloned().map(Record::Identity));
         records.extend(self.fence.map(Record::Fence));
+        if self.obeyed != LogPosition::default() {
+            records.push(Record::Obeyed(self.obeyed));
+        }
         let received = self.resources != ResourceFacts::default();
         records.extend(received.then(|| Record::Resources(self.resources.clone())));
         for (id, framework) in &self.frameworks {

@@ -56,7 +56,7 @@ impl Driver {
     }
 
     pub(crate) fn master_in(&mut self, term: u64, message: MasterMessage) -> Vec<Output> {
-        self.input(Input::Master { link: self.links, fence: fence(term), message })
+        self.input(Input::Master { link: self.links, fence: fence(term), index: 0, message })
     }
 
     /// Fires all timers up to `until` and returns their outputs.

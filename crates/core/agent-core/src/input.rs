@@ -42,6 +42,8 @@ pub enum Input {
         link: u64,
         /// The fence of the leader that sent the message.
         fence: FencingToken,
+        /// Index of the last log entry that the leader had applied; 0 if it does not say so.
+        index: u64,
         /// The message.
         message: MasterMessage,
     },
@@ -269,4 +271,27 @@ pub struct Shutdown {
     pub reason: Arc<str>,
     /// True if the masters never accept the agent again.
     pub is_gone: bool,
+}
+
+impl MasterMessage {
+    /// Returns true if the message starts or stops work, or changes the agent's resources.
+    pub(crate) fn is_order(&self) -> bool {
+        match self {
+            Self::Resources(_)
+            | Self::RunTask(_)
+            | Self::RunTaskGroup(_)
+            | Self::KillTask { .. }
+            | Self::PreemptTask { .. }
+            | Self::PreemptExecutor { .. }
+            | Self::ShutdownExecutor(_)
+            | Self::ShutdownFramework(_) => true,
+            // The leader also sends a shutdown on a link that it refuses.
+            Self::Shutdown(_)
+            | Self::Attached(_)
+            | Self::InventoryRequest
+            | Self::Acknowledged { .. }
+            | Self::Message { .. }
+            | Self::ExecutorExitNoted { .. } => false,
+        }
+    }
 }

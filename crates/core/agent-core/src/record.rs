@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, Millis, Reason, ResourceVersion,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, Reason, ResourceVersion,
     Resources, TaskKey, TaskState, UpdateUuid, WallMillis, cbor,
 };
 use minicbor::{Decode, Encode};
@@ -161,6 +161,9 @@ pub enum Record {
     /// An executor run must end to make room for regular work.
     #[n(14)]
     Preempted(#[n(0)] Run, #[n(1)] Preemption),
+    /// The agent has followed an order that a leader sent after this entry. It exists from feature level 2 on.
+    #[n(15)]
+    Obeyed(#[n(0)] LogPosition),
 }
 
 /// Content of [`Record::Task`]. A new launch has the state STAGING and no acknowledged update. Snapshots

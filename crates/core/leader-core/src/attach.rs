@@ -4,7 +4,7 @@
 //! report. It lists all other tasks by id. The state keeps the same sum over all tasks of the agent that have
 //! an acknowledged update. The leader subtracts the listed tasks from its sum and compares the results.
 
-use mesarch_state::{State, command::AgentSpec, model::Agent};
+use mesarch_state::{LEVEL_2, State, command::AgentSpec, model::Agent};
 use mesarch_types::{
     FrameworkId, LaunchId, TaskId,
     digest::{DIGEST_FORM, SetHash, task_hash},
@@ -32,6 +32,9 @@ pub(crate) fn decide_attach(state: &State, hello: &Attach) -> Result<AttachDecis
     }
     if state.is_down(&hello.spec.hostname) {
         return Err(CloseReason::MachineDown);
+    }
+    if state.lacks_entry(&hello.agent, hello.obeyed) {
+        return Err(CloseReason::LostHistory);
     }
 
     let needed = |how| Ok(AttachDecision::InventoryNeeded(how));
@@ -64,10 +67,26 @@ fn check_fencing_token(state: &State, hello: &Attach) -> Result<(), CloseReason>
     if state.cluster().is_some_and(|cluster| cluster != highest.cluster) {
         return Err(CloseReason::ForeignCluster);
     }
-    if (highest.incarnation, highest.term) > (state.incarnation(), state.term()) {
-        return Err(CloseReason::StaleLeader);
+    if has_seen_newer_leader(state, hello) {
+        // A committed record shows that this leader was not replaced.
+        let agent = state.agent(&hello.agent);
+        let is_witness = agent.is_some_and(|agent| state.is_witness_of_lost_history(agent));
+        return Err(if is_witness { CloseReason::LostHistory } else { CloseReason::StaleLeader });
     }
     Ok(())
+}
+
+fn has_seen_newer_leader(state: &State, hello: &Attach) -> bool {
+    let own = (state.incarnation(), state.term());
+    hello.highest.is_some_and(|highest| (highest.incarnation, highest.term) > own)
+}
+
+/// Returns true if an agent knows a part of the log that this leader lacks. Either the leader has been
+/// replaced, and can commit nothing, or the masters have lost history.
+pub(crate) fn is_ahead_of_leader(state: &State, hello: &Attach) -> bool {
+    state.level() >= LEVEL_2
+        && (has_seen_newer_leader(state, hello) || state.lacks_entry(&hello.agent, hello.obeyed))
+        && state.check_nonce(&hello.agent, &hello.nonce).is_ok()
 }
 
 /// Returns true if the agent's list and digest match the state.

@@ -12,6 +12,7 @@ use mesarch_state::{
 use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, LaunchId, Millis};
 
 use crate::{
+    attach::is_ahead_of_leader,
     ack_batcher::AckBatcher,
     agent_removal::RemovalLimiter,
     allocator_index::{AllocatorIndex, IndexError},
@@ -21,7 +22,7 @@ use crate::{
     holds::{self, WaitRecorder},
     inverse_offer_planner::InversePlanner,
     links::Links,
-    message::{Input, Output, ProposalFailure, ProposalId, ToAgent},
+    message::{LinkHandshake, Input, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner, rescind_expired},
     proposals::{ProposalKind, ProposalTracker},
     silence::SilenceDetector,
@@ -237,7 +238,14 @@ impl Components {
             Input::Applied { index, changes, effects } => self.applied(context, index, &changes, effects),
             Input::Answered { id, outcome, index } => self.answered(context, id, &outcome, index),
             Input::Lost { id, why } => self.lost(context, id, why),
-            Input::LinkOpened { link, hello } => self.links.opened(context, link, hello),
+            Input::LinkOpened { link, hello } => {
+                if let LinkHandshake::Attach(hello) = &hello
+                    && is_ahead_of_leader(context.state, hello)
+                {
+                    self.silence.history_lost(context, &hello.agent);
+                }
+                self.links.opened(context, link, hello);
+            }
             Input::LinkInventory { link, inventory } => self.links.inventory(context, link, inventory),
             Input::LinkClosed { link } => self.links.closed(context, link),
             Input::FromAgent { link, message } => self.reported(context, link, message),

@@ -8,7 +8,7 @@ use mesarch_state::{
     outcome::CommandRejection,
 };
 use mesarch_types::{
-    AgentConditions, AgentId, Epoch, ExecutorId, FencingToken, FrameworkId, LaunchId, ResourceVersion,
+    AgentConditions, AgentId, Epoch, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, ResourceVersion,
     TaskId, TaskKey, UpdateUuid, digest::SetHash,
 };
 
@@ -168,6 +168,8 @@ pub struct Attach {
     pub inventory_wanted: bool,
     /// The highest fencing token that the agent has accepted.
     pub highest: Option<FencingToken>,
+    /// The newest entry that the agent has obeyed; the default if it has recorded none.
+    pub obeyed: LogPosition,
     /// Version of the resources that the agent has stored; the default if there is none.
     pub stored: ResourceVersion,
     /// The agent's process.
@@ -331,6 +333,11 @@ pub enum CloseReason {
     WrongNonce,
     #[error("the agent already follows a newer leader")]
     StaleLeader,
+    #[error(
+        "the masters have lost changes that this agent has carried out; its tasks continue, and it is accepted \
+         after a restore of the masters"
+    )]
+    LostHistory,
     #[error("an operator marked the agent gone")]
     Gone,
     #[error("the agent's machine is down for maintenance")]

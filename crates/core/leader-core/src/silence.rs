@@ -114,6 +114,16 @@ impl SilenceDetector {
         self.suspect(context, agent, Millis::ZERO).has_announced_restart = true;
     }
 
+    /// Handles an agent that knows a part of the log which this leader lacks.
+    pub(crate) fn history_lost(&mut self, context: &mut StepContext<'_>, id: &AgentId) {
+        let Some(agent) = context.state.agent(id) else { return };
+        let now = context.now;
+        let suspect = self.suspect(context, agent, Millis::ZERO);
+        let since = suspect.silence.map_or(now, |silence| silence.since);
+        suspect.silence = Some(Silence { since, excuse: Some(Excuse::LostHistory) });
+        self.propose(context, agent);
+    }
+
     /// Handles an answer to a ping. The agent gets its next ping after `pause`.
     pub(crate) fn heard(&mut self, context: &mut StepContext<'_>, id: &AgentId, pause: Millis) {
         // One late answer is no break.

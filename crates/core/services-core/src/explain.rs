@@ -314,6 +314,9 @@ fn silent_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
             Some(Excuse::Restart | Excuse::Refusal) => {
                 "it restarts, or the fault may be at the masters, so nothing is replaced until it is unreachable"
             }
+            Some(Excuse::LostHistory) => {
+                "the masters refuse it, because they have lost changes; `mesarch status` has the remedy"
+            }
             Some(Excuse::Majority) => {
                 "the fault may be at the masters, so nothing is replaced until other agents have answered for 75 s"
             }

@@ -30,6 +30,7 @@ mod filters;
 mod ids;
 mod index;
 mod invariants;
+mod lost_history;
 mod machine;
 mod pending_deliveries;
 mod pending_effects;

@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 use imbl::{OrdMap, OrdSet, Vector};
 pub use mesarch_types::FEATURE_LEVEL_MAX;
 use mesarch_types::{
-    AgentId, ClusterId, CommandStamp, Epoch, FrameworkId, LaunchId, Millis, OfferId, WallMillis,
+    AgentId, ClusterId, CommandStamp, Epoch, FrameworkId, LaunchId, Millis, OfferId, WallMillis, cbor,
     data::VolumeId, user_namespace::UserNamespace,
 };
 use minicbor::{Decode, Encode};
@@ -19,6 +19,7 @@ use crate::{
     effect::Effect,
     ended_tasks::EndedTasks,
     filters::Filters,
+    lost_history::History,
     model::{
         Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, MasterEvent, Offer, Operation,
         OperationKey, RemovedFramework, Security, Task, TaskGroup, TaskKey, TermStart, UnreachableAgent,
@@ -163,6 +164,8 @@ pub(crate) struct Meta {
     /// The last reading before each change of the offset between `now` and `wall`, oldest first.
     #[n(18)]
     pub(crate) clock_shifts: Vec<ClockReading>,
+    #[cbor(n(19), default, skip_if = "cbor::is_default")]
+    pub(crate) history: History,
 }
 
 /// The result of applying one command.
@@ -218,6 +221,7 @@ impl State {
         context.take_back();
         context.settle_drains();
         context.adjust_quotas();
+        context.record_index();
         let ApplyContext { changes, effects, .. } = context;
 
         if cfg!(test) {

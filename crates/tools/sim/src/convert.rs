@@ -202,6 +202,7 @@ pub(crate) fn hello(number: usize, host: &Host, link: u64, hello: agent::Hello) 
         listed: hello.listed.clone(),
         inventory_wanted: hello.inventory_wanted,
         highest: hello.highest,
+        obeyed: hello.obeyed,
         stored: hello.stored,
         process,
     })

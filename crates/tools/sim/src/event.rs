@@ -30,13 +30,13 @@ pub(crate) enum Event {
     /// An agent's message arrives at the leader.
     Up { conn: ConnId, message: ToMaster },
     /// A leader's message arrives at the agent.
-    Down { conn: ConnId, fence: FencingToken, message: Box<MasterMessage> },
+    Down { conn: ConnId, fence: FencingToken, index: u64, message: Box<MasterMessage> },
     /// A stalled connection breaks.
     Broken { agent: usize, conn: ConnId },
     /// A message from a broken connection arrives late at the leader.
     LateUp { conn: ConnId, message: ToMaster },
     /// A message from a broken connection arrives late at the agent.
-    LateDown { conn: ConnId, fence: FencingToken, message: Box<MasterMessage> },
+    LateDown { conn: ConnId, fence: FencingToken, index: u64, message: Box<MasterMessage> },
     /// A ping arrives at the agent.
     Ping { conn: ConnId, number: u64 },
     /// The answer to a ping arrives at the leader.

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use mesarch_agent_core::ToMaster;
-use mesarch_leader_core::{Config, Input, Leader, Output, ProposalFailure, ProposalId, ToAgent};
+use mesarch_leader_core::{CloseReason, Config, Input, Leader, Output, ProposalFailure, ProposalId, ToAgent};
 use mesarch_state::{
     Applied, Command, Effect, FEATURE_LEVEL_MAX, Outcome, State,
     command::{BeginTerm, Link},
@@ -383,6 +383,11 @@ impl World {
             match output {
                 Output::Propose { id, command } => self.proposed(id, command),
                 Output::Send { link, message } => self.send(link, message),
+                // No simulated disk of a master returns to an older state.
+                Output::CloseLink { reason: CloseReason::LostHistory, link } => {
+                    let what = format!("the leader refuses {link:?}");
+                    self.watch.note(Err(Violation::new("no agent is refused for lost history", what)));
+                }
                 Output::CloseLink { link, .. } => self.close(link.serial),
                 Output::Perform(effect) => self.perform(effect),
             }
@@ -412,7 +417,8 @@ impl World {
             return;
         };
         if let Some(message) = convert::message(&self.master.state, message) {
-            self.at(at, Event::Down { conn, fence, message: Box::new(message) });
+            let index = self.master.state.last_index();
+            self.at(at, Event::Down { conn, fence, index, message: Box::new(message) });
         }
     }
 
@@ -459,11 +465,12 @@ impl World {
         &mut self,
         conn: ConnId,
         fence: FencingToken,
+        index: u64,
         message: mesarch_agent_core::MasterMessage,
     ) {
         if let Some(agent) = self.master.torn.get(&conn).map(|torn| torn.agent) {
             self.coverage.count(Situation::LateMessage);
-            self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, message });
+            self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, index, message });
         }
     }
 
@@ -538,17 +545,18 @@ impl World {
         &mut self,
         conn: ConnId,
         fence: FencingToken,
+        index: u64,
         message: mesarch_agent_core::MasterMessage,
     ) {
         let through = self.master.conns.get(&conn).filter(|end| !end.cut).map(|end| end.agent);
         match through.or(self.master.closing.get(&conn).copied()) {
             Some(agent) if self.hosts[agent].conn == Some(conn) => {
-                self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, message });
+                self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, index, message });
             }
             Some(_) => {}
             None => {
                 if let Some(at) = self.late(conn) {
-                    self.at(at, Event::LateDown { conn, fence, message: Box::new(message) });
+                    self.at(at, Event::LateDown { conn, fence, index, message: Box::new(message) });
                 }
             }
         }

@@ -191,10 +191,10 @@ impl World {
                 self.watch.term_began(&self.master.state);
             }
             Event::Up { conn, message } => self.arrived(conn, message),
-            Event::Down { conn, fence, message } => self.came_down(conn, fence, *message),
+            Event::Down { conn, fence, index, message } => self.came_down(conn, fence, index, *message),
             Event::Broken { agent, conn } => self.broken(agent, conn),
             Event::LateUp { conn, message } => self.arrived_late(conn, message),
-            Event::LateDown { conn, fence, message } => self.came_down_late(conn, fence, *message),
+            Event::LateDown { conn, fence, index, message } => self.came_down_late(conn, fence, index, *message),
             Event::Ping { conn, number } => self.pinged(conn, number),
             Event::Pong { conn, number } => self.ponged(conn, number),
             Event::LeaderEndGone { conn } => self.leader_end_gone(conn),

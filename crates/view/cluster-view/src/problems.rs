@@ -132,6 +132,7 @@ impl View {
             AgentState::Full,
         ];
         let mut problems: Vec<_> = states.into_iter().filter_map(|state| self.of_agents_in(state)).collect();
+        problems.extend(self.witnesses_of_lost_history());
         problems.extend(self.condition_problems());
         problems.extend(self.failing_agents().take(SAME_CODE_MAX));
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
@@ -141,9 +142,30 @@ impl View {
         problems
     }
 
+    fn witnesses_of_lost_history(&self) -> Option<Problem> {
+        let is_witness = |row: &&AgentRow| self.state.is_witness_of_lost_history(&row.agent);
+        let rows: Vec<&AgentRow> = self.agents.iter().filter(is_witness).collect();
+        let since = rows.iter().filter_map(|row| row.agent.silence).map(|silence| silence.since).min()?;
+
+        let names = first_few(rows.iter().map(|row| self.agent_label(row)));
+        let found = problem(
+            Code::HistoryLost,
+            format!("The masters have lost changes, as reported by {}: {names}", counted(rows.len(), "agent")),
+            "The masters continue from an older state, as after the rollback of their disks. They refuse such an \
+             agent, so its tasks continue, and none of them is replaced",
+            "Restore the newest backup, as the runbook describes under \"When the cluster has lost history\". If no \
+             disk was reset, the agent is faulty, and `mesarch gone` removes it",
+        );
+        let ids = rows.iter().map(|row| &row.agent.id);
+        Some(about(found, Kind::Agent, ids, Some(self.state.wall_time(since))))
+    }
+
     fn of_agents_in(&self, state: AgentState) -> Option<Problem> {
-        let needs_attention =
-            |row: &&AgentRow| row.state == state && (state != AgentState::Replaced || row.tasks > 0);
+        let needs_attention = |row: &&AgentRow| {
+            row.state == state
+                && (state != AgentState::Replaced || row.tasks > 0)
+                && !self.state.is_witness_of_lost_history(&row.agent)
+        };
         let rows: Vec<&AgentRow> = self.agents.iter().filter(needs_attention).collect();
         let cause = match rows[..] {
             [] => return None,

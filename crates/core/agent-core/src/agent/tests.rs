@@ -163,7 +163,7 @@ fn lower_and_foreign_fences_are_rejected() {
     let mut foreign = fence(9);
     foreign.cluster.0 = [8; 16];
     let message = MasterMessage::InventoryRequest;
-    let outputs = driver.input(Input::Master { link: driver.links, fence: foreign, message });
+    let outputs = driver.input(Input::Master { link: driver.links, fence: foreign, index: 0, message });
     expect(&outputs, &["close link: the masters belong to another cluster"]);
 }
 
@@ -172,7 +172,7 @@ fn messages_of_older_links_are_ignored() {
     let mut driver = Driver::attached();
     driver.attach(2);
     let old = driver.links - 1;
-    let outputs = driver.input(Input::Master { link: old, fence: fence(2), message: run_task("t", 10) });
+    let outputs = driver.input(Input::Master { link: old, fence: fence(2), index: 0, message: run_task("t", 10) });
     assert_eq!(outputs, []);
     driver.input(Input::LinkClosed { link: old });
     assert!(driver.agent.attached());

@@ -8,6 +8,7 @@ mod cluster;
 mod copies;
 mod frameworks;
 mod offer_expiry;
+mod lost_history;
 mod outages;
 mod planning;
 mod removal;

@@ -63,6 +63,7 @@ impl Site {
                 listed: Vec::new(),
                 inventory_wanted: false,
                 highest: None,
+                obeyed: Default::default(),
                 stored: Default::default(),
                 process: next_link(),
             });

@@ -465,6 +465,7 @@ fn hello(agent: AgentId, inventory_wanted: bool) -> LinkHandshake {
         listed: Vec::new(),
         inventory_wanted,
         highest: None,
+        obeyed: Default::default(),
         stored: Default::default(),
         process: crate::cluster::next_link(),
     })

@@ -84,6 +84,7 @@ impl Scene {
             listed: Vec::new(),
             inventory_wanted: false,
             highest: Some(FencingToken { cluster: CLUSTER, incarnation: 1, term: 1 }),
+            obeyed: Default::default(),
             stored: Default::default(),
             process: crate::cluster::next_link(),
         }

@@ -4,8 +4,8 @@ use mesarch_proto::stack as pb;
 use mesarch_services_core::{SinglePoint, explain, ready_instances, single_point_of_failure};
 use mesarch_state::{
     Command,
-    command::ReactivateAgent,
-    model::stack::{SlotId, WaitReason},
+    command::{ReactivateAgent, StackChange},
+    model::{Excuse, Silence, stack::{Pause, SlotId, WaitReason}},
 };
 use mesarch_types::TaskState;
 
@@ -195,4 +195,20 @@ fn replicas_on_one_agent_are_reported_if_a_rollout_can_spread_them() {
     assert_eq!(only_agent(&cluster), Some(SinglePoint::Agent(cluster.agents[1].clone())));
     cluster.deploy(&[service("web", "v2", 2)]).run(120);
     assert_eq!(only_agent(&cluster), None);
+}
+
+#[test]
+fn rule_19_the_second_witness_of_lost_history_pauses_all_stacks_once() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agents = cluster.agents.clone();
+    let silence = Some(Silence { since: cluster.simulation.now, excuse: Some(Excuse::LostHistory) });
+
+    assert!(cluster.set_silence(&agents[0], silence).run(600).is_empty());
+    assert_eq!(cluster.stack().pause, None);
+
+    cluster.set_silence(&agents[1], silence);
+    assert_eq!(cluster.stack().pause, Some(Pause::LostHistory));
+
+    cluster.change(StackChange::Resume).set_silence(&agents[2], silence);
+    assert_eq!(cluster.stack().pause, None);
 }

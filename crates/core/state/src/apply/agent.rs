@@ -9,7 +9,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{AgentForgot, DetachAgent, ExecutorKey, RecordConditions, SetSilence},
-    model::{AgentEventKind, Attachment, Silence, Task, TaskKey},
+    model::{Excuse, AgentEventKind, Attachment, Silence, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -81,6 +81,10 @@ impl ApplyContext<'_> {
         }
         self.change(Change::Agent(c.agent.clone()));
         self.follow_silence(&c.agent);
+
+        if c.silence.is_some_and(|silence| silence.excuse == Some(Excuse::LostHistory)) {
+            self.count_witness();
+        }
         Ok(Outcome::Done)
     }
 

@@ -28,6 +28,8 @@ impl ApplyContext<'_> {
             }
         }
 
+        self.record_term();
+
         let meta = &mut self.state.meta;
         meta.cluster = Some(c.cluster);
         meta.incarnation = c.incarnation;

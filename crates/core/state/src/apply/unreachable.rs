@@ -28,7 +28,8 @@ impl ApplyContext<'_> {
     /// link are not changed.
     pub(crate) fn mark_unreachable(&mut self, c: MarkUnreachable) -> Outcome {
         for (agent, link) in c.agents {
-            if self.state.agents.get(&agent).is_some_and(|known| known.link <= link) {
+            let Some(known) = self.state.agents.get(&agent) else { continue };
+            if known.link <= link && !self.state.is_witness_of_lost_history(known) {
                 self.give_up(&agent);
             }
         }

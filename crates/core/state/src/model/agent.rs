@@ -202,6 +202,10 @@ pub enum Excuse {
     /// The leader hears no agent at all, or has only just begun to hear some.
     #[n(3)]
     NoContact,
+    /// The masters refuse the agent, because it has obeyed log entries that they have lost. It does not become
+    /// unreachable.
+    #[n(4)]
+    LostHistory,
 }
 
 impl Excuse {
@@ -209,7 +213,7 @@ impl Excuse {
     /// The others are guesses, which the answers of other agents can refute.
     pub fn is_known_cause(self) -> bool {
         match self {
-            Self::Restart | Self::Refusal => true,
+            Self::Restart | Self::Refusal | Self::LostHistory => true,
             Self::Majority | Self::NoContact => false,
         }
     }

@@ -150,7 +150,7 @@ impl Driven {
     }
 
     fn hear(&mut self, link: u64, message: MasterMessage) {
-        self.runner.handle_request(Request::Input(Input::Master { link, fence: FENCE, message }));
+        self.runner.handle_request(Request::Input(Input::Master { link, fence: FENCE, index: 0, message }));
     }
 
     /// Launches a task on the executor `E`.

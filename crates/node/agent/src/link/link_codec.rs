@@ -7,7 +7,7 @@ use mesarch_agent_core::{ExecutorKey, FrameworkSpec, Hello, Inventory, MasterMes
 use mesarch_executor::task_info::kill_grace;
 use mesarch_mesos_api::link::{
     InvalidField, decode_key, decode_launch, decode_uuid, encode_fence, encode_key, encode_launch,
-    encode_uuid, encode_version,
+    encode_position, encode_uuid, encode_version,
 };
 use mesarch_proto::{
     link::{self, from_agent, to_agent},
@@ -195,6 +195,7 @@ impl LinkEncoder {
             listed: hello.listed.iter().map(encode_key).collect(),
             inventory_wanted: hello.inventory_wanted,
             highest: hello.highest.as_ref().map(encode_fence),
+            obeyed: encode_position(hello.obeyed),
             capabilities,
             stored: if hello.stored == ResourceVersion::default() {
                 None

@@ -249,6 +249,7 @@ impl Session {
             return Ok(());
         }
 
+        let index = message.index;
         let Some(message) = link_codec::master_message(
             kind,
             &self.validator,
@@ -258,7 +259,7 @@ impl Session {
         else {
             return Ok(());
         };
-        self.submit(Request::Input(Input::Master { link: self.link, fence, message })).await
+        self.submit(Request::Input(Input::Master { link: self.link, fence, index, message })).await
     }
 
     /// Answers a ping, or reports with the number 0 that the agent has begun to refuse launches.

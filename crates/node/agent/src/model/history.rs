@@ -156,6 +156,7 @@ impl History {
             }
             Record::Identity(_)
             | Record::Fence(_)
+            | Record::Obeyed(_)
             | Record::Resources(_)
             | Record::FrameworkEnding(_)
             | Record::Preempted(..)

@@ -15,7 +15,7 @@ use mesarch_mesos_api::{
     ApiMessage,
     convert::resources_from_v1,
     link::{
-        InvalidField, decode_fence, decode_id, decode_key, decode_launch, decode_uuid, decode_version,
+        InvalidField, decode_fence, decode_id, decode_key, decode_launch, decode_position, decode_uuid, decode_version,
         encode_key, encode_launch, encode_resources, encode_uuid, encode_version,
     },
 };
@@ -164,7 +164,7 @@ pub(crate) fn scheduler_message(state: &State, term: u64, message: link::Schedul
 pub(super) fn fenced(state: &State, term: u64, kind: link::to_agent::Kind) -> link::ToAgent {
     let cluster = state.cluster().map_or_else(Bytes::new, |cluster| Bytes::copy_from_slice(&cluster.0));
     let fence = link::Fence { cluster, incarnation: state.incarnation(), term };
-    link::ToAgent { fence: Some(fence), level: state.level(), kind: Some(kind) }
+    link::ToAgent { fence: Some(fence), level: state.level(), index: state.last_index(), kind: Some(kind) }
 }
 
 /// Encodes all current conversions of the agent's resources, such as reservations and volumes.
@@ -317,6 +317,7 @@ fn decode_attach(attach: link::Attach, source: &Client) -> Result<Attach, Invali
         listed: attach.listed.into_iter().map(|key| decode_key(Some(key))).collect::<Result<_, _>>()?,
         inventory_wanted: attach.inventory_wanted,
         highest: attach.highest.as_ref().map(decode_fence).transpose()?,
+        obeyed: decode_position(attach.obeyed),
         stored: attach.stored.map(decode_version).unwrap_or_default(),
         process: process(attach.process)?,
     })

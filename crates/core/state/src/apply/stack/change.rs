@@ -26,6 +26,18 @@ use crate::{
 const RECEIPTS_KEPT: usize = 32;
 
 impl ApplyContext<'_> {
+    pub(crate) fn pause_for_lost_history(&mut self) {
+        let at = self.at;
+        let active = self.state.stacks().filter(|stack| !stack.is_ended_run());
+        let names: Vec<_> = active.map(|stack| stack.name.clone()).collect();
+        for name in names {
+            if let Some(stack) = self.state.stacks.get_mut(&name).map(Arc::make_mut) {
+                stack.pause(at, Pause::LostHistory);
+            }
+            self.change(Change::Stack(name));
+        }
+    }
+
     pub(crate) fn change_stack(&mut self, c: ChangeStack) -> Outcome {
         let known = self.state.stack(&c.stack).and_then(|stack| stack.receipt(&c.idempotency_key));
         if let Some(receipt) = known {

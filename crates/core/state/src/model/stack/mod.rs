@@ -171,6 +171,9 @@ pub enum Pause {
     #[error("paused after a fault in the scheduler; the leader's log has details")]
     #[n(2)]
     Panic,
+    #[error("paused because the masters have lost changes that agents had carried out")]
+    #[n(3)]
+    LostHistory,
 }
 
 /// The result of a change by a user.
