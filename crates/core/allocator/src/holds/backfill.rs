@@ -5,7 +5,7 @@
 //!
 //! The stages that go from agent to agent see all holds. They know nothing of the quota that a rollout owns,
 //! and may offer the rest of a quota on one agent before they reach the only agent of a service. This stage
-//! therefore plans its own offers, each for one task or one gang. It leaves an agent alone if a client that
+//! therefore plans its own offers, each of one agent or for one gang. It leaves an agent alone if a client that
 //! is earlier in the order wants what the holds have left there.
 
 use mesarch_fault_injection::{Fault, on};
@@ -148,10 +148,15 @@ impl Allocator {
 
         let bounds = self.quota_of_claim(&pass.key);
         for &agent_ix in &pass.agents {
-            if let Some(task) = self.room_for_task(&pass.key, agent_ix, &Resources::default(), &bounds) {
-                self.offer_exactly(client, agent_ix, task, cycle);
-                return;
-            }
+            let Some(task) = self.room_for_task(&pass.key, agent_ix, &Resources::default(), &bounds) else {
+                continue;
+            };
+
+            // A service may have more slots, and the owner of a hold would get all that this offer leaves.
+            let is_service = pass.key.id.kind == DemandKind::Service;
+            let whole = if is_service { self.offer_for_demand(&pass.key, agent_ix) } else { None };
+            self.offer_exactly(client, agent_ix, whole.unwrap_or(task), cycle);
+            return;
         }
     }
 }

@@ -133,7 +133,7 @@ impl Allocator {
     }
 
     /// Returns all that the client of a claim may get of an agent, if that meets the demand.
-    fn offer_for_demand(&mut self, key: &ClaimKey, agent_ix: AgentIx) -> Option<Resources> {
+    pub(super) fn offer_for_demand(&mut self, key: &ClaimKey, agent_ix: AgentIx) -> Option<Resources> {
         let demand = &self.holds.claims[key].demand;
         let agent = &mut self.agents.slots[agent_ix];
         let free = agent.free(&mut self.kinds, &self.config.min_allocatable);
