@@ -60,8 +60,13 @@ pub(crate) fn place<'a>(
     if requests.is_empty() {
         return;
     }
-    requests
-        .sort_by_key(|request| (request.target.slot.place.is_none(), !request.target.slot.is_displaced()));
+
+    // A slot that waits for quota blocks the later ones, so those that own their quota come first.
+    requests.sort_by_cached_key(|request| {
+        let Target { slot, spec, .. } = request.target;
+        let grows = slot.is_displaced() && !slot.granted().contains(&spec.template.resources);
+        (slot.place.is_none(), !slot.is_displaced(), grows)
+    });
 
     let mut chosen = Chosen::new(view, &requests);
     for request in requests {
