@@ -129,6 +129,10 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
             conflict(view, target).or_else(|| unclear_data(view, target, reason))
         }
         WaitReason::AbandonedWriter => abandoned_writer(view, target),
+        WaitReason::Predecessor if data::is_handed_over(view, target) => Some(
+            "its earlier definition writes data that the newest file gives to another service; deploy again"
+                .to_owned(),
+        ),
         WaitReason::Consent => stranded_data(view, target),
         WaitReason::LimitPerAgent => agents().map(|agents| format!("{reason} ({})", agent_count(&agents))),
         WaitReason::Resources => agents().map(|agents| resources(view, target, &agents)),

@@ -5,7 +5,10 @@ use mesarch_services_core::{SinglePoint, explain, ready_instances, single_point_
 use mesarch_state::{
     Command,
     command::{ReactivateAgent, StackChange},
-    model::{Excuse, Silence, stack::{Pause, SlotId, WaitReason}},
+    model::{
+        Excuse, Silence,
+        stack::{Pause, SlotId, WaitReason},
+    },
 };
 use mesarch_types::TaskState;
 
