@@ -4,7 +4,8 @@
 use bytes::Bytes;
 use mesarch_proto::{link, mesos::v1};
 use mesarch_types::{
-    ClusterId, Epoch, FencingToken, LaunchId, LogPosition, ResourceVersion, Resources, TaskKey, UpdateUuid, valid_text_id,
+    ClusterId, Epoch, FencingToken, LaunchId, LogPosition, ResourceVersion, Resources, TaskKey, UpdateUuid,
+    valid_text_id,
 };
 use prost::Message;
 

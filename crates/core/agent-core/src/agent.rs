@@ -7,7 +7,8 @@ use std::{
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, Reason, Resources, TaskKey,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, Reason,
+    Resources, TaskKey,
 };
 
 use crate::{

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, ResourceVersion, TaskKey, TaskState, UpdateUuid,
+    AgentId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, ResourceVersion, TaskKey, TaskState,
+    UpdateUuid,
     digest::{DIGEST_FORM, SetHash, task_hash},
 };
 

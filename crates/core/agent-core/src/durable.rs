@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Resources, TaskId, TaskKey,
-    TaskState, UpdateUuid,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Resources, TaskId,
+    TaskKey, TaskState, UpdateUuid,
 };
 
 use crate::{

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use mesarch_types::{
-    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, Reason, ResourceVersion,
-    Resources, TaskKey, TaskState, UpdateUuid, WallMillis, cbor,
+    AgentId, ContainerId, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, Millis, Reason,
+    ResourceVersion, Resources, TaskKey, TaskState, UpdateUuid, WallMillis, cbor,
 };
 use minicbor::{Decode, Encode};
 

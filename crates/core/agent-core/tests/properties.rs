@@ -318,7 +318,8 @@ impl World {
         let launch = u64::from(keep) % 40;
         let fence = FencingToken { cluster: ClusterId([1; 16]), incarnation: 1, term: 1 };
         let message = MasterMessage::RunTask(Box::new(run_task(launch, false)));
-        let outputs = self.agent.step(self.now(), Input::Master { link: self.link, fence, index: 0, message });
+        let outputs =
+            self.agent.step(self.now(), Input::Master { link: self.link, fence, index: 0, message });
         if !keep.is_multiple_of(3) {
             self.perform(outputs, usize::from(keep) % 4);
         }

@@ -12,17 +12,17 @@ use mesarch_state::{
 use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, LaunchId, Millis};
 
 use crate::{
-    attach::is_ahead_of_leader,
     ack_batcher::AckBatcher,
     agent_removal::RemovalLimiter,
     allocator_index::{AllocatorIndex, IndexError},
+    attach::is_ahead_of_leader,
     config::Config,
     counters::Counters,
     frameworks::Frameworks,
     holds::{self, WaitRecorder},
     inverse_offer_planner::InversePlanner,
     links::Links,
-    message::{LinkHandshake, Input, Output, ProposalFailure, ProposalId, ToAgent},
+    message::{Input, LinkHandshake, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner, rescind_expired},
     proposals::{ProposalKind, ProposalTracker},
     silence::SilenceDetector,

@@ -8,8 +8,8 @@ use mesarch_state::{
     outcome::CommandRejection,
 };
 use mesarch_types::{
-    AgentConditions, AgentId, Epoch, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition, ResourceVersion,
-    TaskId, TaskKey, UpdateUuid, digest::SetHash,
+    AgentConditions, AgentId, Epoch, ExecutorId, FencingToken, FrameworkId, LaunchId, LogPosition,
+    ResourceVersion, TaskId, TaskKey, UpdateUuid, digest::SetHash,
 };
 
 /// Identifies a proposal of one [`Leader`](crate::Leader). Numbers start at 1.

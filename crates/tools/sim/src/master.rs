@@ -551,7 +551,10 @@ impl World {
         let through = self.master.conns.get(&conn).filter(|end| !end.cut).map(|end| end.agent);
         match through.or(self.master.closing.get(&conn).copied()) {
             Some(agent) if self.hosts[agent].conn == Some(conn) => {
-                self.agent_step(agent, mesarch_agent_core::Input::Master { link: conn, fence, index, message });
+                self.agent_step(
+                    agent,
+                    mesarch_agent_core::Input::Master { link: conn, fence, index, message },
+                );
             }
             Some(_) => {}
             None => {

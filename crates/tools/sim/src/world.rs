@@ -194,7 +194,9 @@ impl World {
             Event::Down { conn, fence, index, message } => self.came_down(conn, fence, index, *message),
             Event::Broken { agent, conn } => self.broken(agent, conn),
             Event::LateUp { conn, message } => self.arrived_late(conn, message),
-            Event::LateDown { conn, fence, index, message } => self.came_down_late(conn, fence, index, *message),
+            Event::LateDown { conn, fence, index, message } => {
+                self.came_down_late(conn, fence, index, *message)
+            }
             Event::Ping { conn, number } => self.pinged(conn, number),
             Event::Pong { conn, number } => self.ponged(conn, number),
             Event::LeaderEndGone { conn } => self.leader_end_gone(conn),

@@ -150,7 +150,10 @@ impl View {
         let names = first_few(rows.iter().map(|row| self.agent_label(row)));
         let found = problem(
             Code::HistoryLost,
-            format!("The masters have lost changes, as reported by {}: {names}", counted(rows.len(), "agent")),
+            format!(
+                "The masters have lost changes, as reported by {}: {names}",
+                counted(rows.len(), "agent")
+            ),
             "The masters continue from an older state, as after the rollback of their disks. They refuse such an \
              agent, so its tasks continue, and none of them is replaced",
             "Restore the newest backup, as the runbook describes under \"When the cluster has lost history\". If no \

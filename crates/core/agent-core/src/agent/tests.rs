@@ -172,7 +172,8 @@ fn messages_of_older_links_are_ignored() {
     let mut driver = Driver::attached();
     driver.attach(2);
     let old = driver.links - 1;
-    let outputs = driver.input(Input::Master { link: old, fence: fence(2), index: 0, message: run_task("t", 10) });
+    let outputs =
+        driver.input(Input::Master { link: old, fence: fence(2), index: 0, message: run_task("t", 10) });
     assert_eq!(outputs, []);
     driver.input(Input::LinkClosed { link: old });
     assert!(driver.agent.attached());

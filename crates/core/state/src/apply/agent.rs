@@ -9,7 +9,7 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{AgentForgot, DetachAgent, ExecutorKey, RecordConditions, SetSilence},
-    model::{Excuse, AgentEventKind, Attachment, Silence, Task, TaskKey},
+    model::{AgentEventKind, Attachment, Excuse, Silence, Task, TaskKey},
     outcome::{CommandRejection, Outcome},
 };
 

@@ -15,8 +15,8 @@ use mesarch_mesos_api::{
     ApiMessage,
     convert::resources_from_v1,
     link::{
-        InvalidField, decode_fence, decode_id, decode_key, decode_launch, decode_position, decode_uuid, decode_version,
-        encode_key, encode_launch, encode_resources, encode_uuid, encode_version,
+        InvalidField, decode_fence, decode_id, decode_key, decode_launch, decode_position, decode_uuid,
+        decode_version, encode_key, encode_launch, encode_resources, encode_uuid, encode_version,
     },
 };
 use mesarch_proto::{instructions::Instructions, link, mesos::v1, wire};

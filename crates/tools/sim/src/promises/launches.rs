@@ -216,8 +216,9 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     let mut suspects = Vec::new();
     for slot in waiting_slots(snapshot) {
         let holds = snapshot.holds_of_others(&slot.stack.framework);
-        // A slot claims no agent on which a sibling has its port. It must first learn of that sibling's end.
-        if !has_quota(snapshot, slot, new) || slot.wait() == Some(WaitReason::LimitPerAgent) {
+        // A slot claims no agent on which a service has its port. It must first learn of that instance's end.
+        let awaits_port = matches!(slot.wait(), Some(WaitReason::LimitPerAgent | WaitReason::Ports));
+        if !has_quota(snapshot, slot, new) || awaits_port {
             continue;
         }
         // The search for shared data on a new agent can outlast the 2 s if it must wait for another agent.
@@ -250,7 +251,7 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     suspects
 }
 
-/// Returns true if limits and guarantees allow a slot beside all holds and the offers before the `new` ones.
+/// Returns true if limits and guarantees allow a slot beside the holds and the offers before the `new` ones.
 fn has_quota(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, new: &[OfferItem]) -> bool {
     let mut offered = 0;
     let mut offered_to_team = 0;
@@ -262,10 +263,8 @@ fn has_quota(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, new: &[OfferItem]) -
         }
     }
 
-    // A new slot passes the hold of its own stack only for one task in each plan.
-    let all_holds: Vec<_> = snapshot.holds.iter().collect();
     let holds = snapshot.holds_of_others(&slot.stack.framework);
-    (slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus + offered_to_team, &all_holds))
+    (slot.is_owed || snapshot.limit_allows(slot.team(), slot.size.cpus + offered_to_team, &holds))
         && snapshot.guarantees_allow_slot(slot, slot.size.cpus + offered, &holds)
 }
 

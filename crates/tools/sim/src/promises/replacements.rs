@@ -24,7 +24,10 @@ const STEP_SECONDS: u64 = 50;
 pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
     for slots in snapshot.services() {
         let has_spare_slot = has_had_spare_slot(slots, deadlines);
-        if !slots.iter().all(|slot| is_healthy(snapshot, slot)) {
+        // The instance of a removed slot may take long to stop.
+        let mut agents = slots[0].service.instances.values().map(|instance| snapshot.agent(&instance.agent));
+        let has_slow_agent = agents.any(|agent| agent.is_some_and(|agent| !agent.works));
+        if has_slow_agent || !slots.iter().all(|slot| is_healthy(snapshot, slot)) {
             continue;
         }
 

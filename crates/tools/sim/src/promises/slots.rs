@@ -87,7 +87,11 @@ fn is_due(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let awaits_agent = own_agent.is_some_and(|agent| !agent.works && agent.record.silence.is_none());
     // A slot with data can wait for the end of another service's use of it.
     let awaits_data = slot.has_data() && slot.wait() == Some(WaitReason::OtherSlots);
-    let awaits_location = slot.has_new_data && slot.wait() == Some(WaitReason::Volume);
+    // New data may have to follow the data of another service.
+    let mut siblings = snapshot.slots.iter().filter(|other| other.name.stack == slot.name.stack);
+    let is_with_data = |other: &SlotFacts<'_>| other.name.service != slot.name.service && other.has_new_data;
+    let awaits_location =
+        slot.has_new_data && (slot.wait() == Some(WaitReason::Volume) || siblings.any(is_with_data));
     // Another slot may be about to use the only agent with a free port.
     let waiting = slot.service.slots.values().filter(|other| other.wait.is_some()).count();
     let awaits_other_slot = slot.wait() == Some(WaitReason::LimitPerAgent) && waiting > 1
@@ -116,8 +120,7 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
     let team = slot.team();
     let cpus = slot.size.cpus;
     let mut all_holds = snapshot.holds_of_others(&slot.stack.framework);
-    let own_holds = snapshot.holds.iter().filter(|hold| *hold.framework == slot.stack.framework);
-    all_holds.extend(own_holds.filter(|hold| hold.precedence == HoldPrecedence::Owed && !slot.is_owed));
+    all_holds.extend(owed_holds_before(snapshot, slot));
 
     // An owed slot passes all holds, and a new one those of its team's jobs.
     let mut earlier_holds = all_holds.clone();
@@ -154,8 +157,16 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
         let has_quota = snapshot.limit(team).is_some()
             || snapshot.state.quotas().any(|quota| !quota.guarantees().get("cpus").is_zero());
         let plain = if has_quota { SLOT_WITH_QUOTA_STARTS_AT_ONCE } else { SLOT_STARTS };
-        deadlines.expect(obstacle.unwrap_or(plain), START_SECONDS, slot.name, ());
+        // Another slot of the stack may have had the same room.
+        let newest_launch = snapshot.world.promises.launches.newest_index(&slot.stack.framework);
+        deadlines.expect(obstacle.unwrap_or(plain), START_SECONDS, slot.name, newest_launch);
     }
+}
+
+/// The holds of a slot's own stack that a new slot must not pass.
+fn owed_holds_before<'a, 'b>(snapshot: &'b Snapshot<'a>, slot: &SlotFacts<'_>) -> Vec<&'b Hold<'a>> {
+    let own = snapshot.holds.iter().filter(|hold| *hold.framework == slot.stack.framework);
+    own.filter(|hold| hold.precedence == HoldPrecedence::Owed && !slot.is_owed).collect()
 }
 
 /// The CPUs of the offers for which the other slots of a stack wait. The stack has set their quota aside.
@@ -167,7 +178,8 @@ pub(super) fn awaited_cpus(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> i64
 
 /// Returns true if no offer has the room or the quota of a slot, and the leader needs no further answers.
 fn can_start_at_once(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
-    let holds = snapshot.holds_of_others(&slot.stack.framework);
+    let mut holds = snapshot.holds_of_others(&slot.stack.framework);
+    holds.extend(owed_holds_before(snapshot, slot));
     let has_room =
         snapshot.candidates(slot).any(|agent| slot.fits(agent, agent.offered + agent.held(&holds)));
 
@@ -179,15 +191,8 @@ fn can_start_at_once(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     // A new agent must first be asked for shared data.
     let has_shared_data = slot.locations.iter().any(|location| matches!(location, Location::Shared(_)));
     let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
-    // New data follows the slot of another service that has chosen an agent for it.
-    let may_follow_sibling = slot.has_new_data && awaited_cpus(snapshot, slot) > 0;
 
-    has_room
-        && !has_offered_quota
-        && has_headroom
-        && !has_shared_data
-        && !may_follow_sibling
-        && !is_overloaded
+    has_room && !has_offered_quota && has_headroom && !has_shared_data && !is_overloaded
 }
 
 /// Returns the promise that names an obstacle for a slot that has room and quota.

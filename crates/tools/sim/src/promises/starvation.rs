@@ -24,6 +24,8 @@ struct Waiter<'a> {
     /// True if it waits again after each launch.
     is_queue: bool,
     is_service: bool,
+    /// The user of a job.
+    user: Option<&'a str>,
 }
 
 pub(super) fn check<'a>(
@@ -84,6 +86,7 @@ impl<'a> Waiter<'a> {
                 ),
             is_queue: work.tasks > 1 && !work.is_gang,
             is_service: false,
+            user: if work.is_job() { Some(work.user) } else { None },
         }
     }
 
@@ -105,6 +108,7 @@ impl<'a> Waiter<'a> {
                 ),
             is_queue: false,
             is_service: true,
+            user: None,
         }
     }
 
@@ -128,6 +132,15 @@ impl<'a> Waiter<'a> {
         Some(ahead)
     }
 
+    /// The jobs of a user in one role have a common share.
+    fn user_has_tasks(&self, snapshot: &Snapshot<'_>) -> bool {
+        let mut works = snapshot.world.works.iter();
+        works.any(|(framework, work)| {
+            let is_own = work.is_job() && Some(work.user) == self.user && work.role == self.role.as_str();
+            is_own && snapshot.state.tasks_of(framework).next().is_some()
+        })
+    }
+
     /// Returns true if the policy surely puts this waiter before another one.
     fn precedes(&self, snapshot: &Snapshot<'_>, other: &Self) -> bool {
         if snapshot.state.policy() == "random" || other.is_service {
@@ -138,7 +151,9 @@ impl<'a> Waiter<'a> {
         let tasks = |waiter: &Self| snapshot.state.tasks_of(waiter.framework).count();
         let keeps_share = tasks(other) > 1;
         if self.role == other.role {
-            return tasks(self) == 0 && keeps_share;
+            return tasks(self) == 0
+                && keeps_share
+                && (self.user == other.user || !self.user_has_tasks(snapshot));
         }
 
         let team = self.role.top_level();

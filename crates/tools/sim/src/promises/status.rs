@@ -4,7 +4,7 @@ use mesarch_cluster_view::{AgentHealth, Health, View};
 use mesarch_proto::cluster::Problem;
 use mesarch_state::{
     Published,
-    model::stack::{Location, WaitReason},
+    model::stack::{Location, Phase, WaitReason},
 };
 use mesarch_types::{Millis, acl::Permissions};
 
@@ -237,5 +237,9 @@ fn may_have_predecessor(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
         let has_mounts = Program::of(&task.spec.info).is_some_and(|program| !program.mounts.is_empty());
         has_mounts && snapshot.agent(&task.agent).is_none_or(|agent| !agent.works)
     });
-    has_process || has_unreported_end || !slot.service.instances.is_empty()
+    // An earlier definition waits for the service that has taken its data over.
+    let has_gone_back = matches!(slot.service.rollout.phase, Phase::RollingBack | Phase::Failed);
+    let may_have_lost_data = has_gone_back && slot.spec.template.writes_data;
+
+    has_process || has_unreported_end || may_have_lost_data || !slot.service.instances.is_empty()
 }

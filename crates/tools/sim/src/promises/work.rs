@@ -141,10 +141,18 @@ impl Claim<'_> {
             return self.fits(snapshot, |agent| agent.free - borrowed(agent) - kept(agent));
         }
 
-        self.fits(snapshot, |agent| agent.free - agent.held(holds))
+        self.fits(snapshot, |agent| agent.free - agent.held(holds) - about_to_be_used(snapshot, agent))
             && snapshot.limit_allows(self.team(), self.cpus(), holds)
             && snapshot.guarantees_allow_task(self.team(), self.cpus(), holds)
     }
+}
+
+/// The room in the offers of frameworks that launch their tasks after a delay.
+fn about_to_be_used(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>) -> Size {
+    let is_slow = |work: &Work| matches!(work.answer, OfferAnswer::LaunchAfter(_));
+    let offers = agent.record.offers.iter().filter_map(|offer| snapshot.state.offer(offer));
+    let of_slow = offers.filter(|offer| snapshot.world.works.get(&offer.framework).is_some_and(is_slow));
+    of_slow.map(|offer| Size::unreserved(&offer.resources)).sum()
 }
 
 fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut Deadlines) {

@@ -80,7 +80,9 @@ impl View {
     pub fn stack_problems(&self, rows: &[StackRow]) -> Vec<Problem> {
         let with_code =
             |code| rows.iter().filter_map(move |row| self.of_services(row, code)).take(SAME_CODE_MAX);
-        let pauses = [Pause::Panic, Pause::Restore, Pause::LostHistory].into_iter().filter_map(|pause| of_pause(rows, pause));
+        let pauses = [Pause::Panic, Pause::Restore, Pause::LostHistory]
+            .into_iter()
+            .filter_map(|pause| of_pause(rows, pause));
         SERVICE_CODES.into_iter().flat_map(with_code).chain(pauses).collect()
     }
 
@@ -284,7 +286,9 @@ fn of_pause(rows: &[StackRow], pause: Pause) -> Option<Problem> {
         _ => (format!("Stacks {} are {pause}", first_few(&names)), "NAME"),
     };
     let remedy = if pause == Pause::LostHistory {
-        format!("Restore the masters first. `mesarch stack resume {name}` would continue with an outdated definition")
+        format!(
+            "Restore the masters first. `mesarch stack resume {name}` would continue with an outdated definition"
+        )
     } else if paused.all(|row| row.stack.is_detached_run) {
         format!("Run `mesarch stack resume {name}`")
     } else {
