@@ -6,7 +6,7 @@ use mesarch_state::model::stack::*;
 use mesarch_types::{AgentCondition, AgentCondition::*, AgentId, TaskState};
 use serde_json::json;
 
-use crate::{cluster::*, data::with_path};
+use crate::{cluster::*, consent::mounting, data::with_path};
 
 fn container(name: &str, program: &str, replicas: u32) -> pb::Service {
     in_docker(service(name, program, replicas), json!([]))
@@ -153,6 +153,23 @@ fn a_run_that_has_not_started_moves_without_using_an_attempt() {
     let sick = cluster.task("once").agent;
     cluster.set_condition(&sick, EngineHangs).run(60);
     assert_ne!(cluster.task("once").agent, sick);
+}
+
+#[test]
+fn an_instance_that_has_not_started_stays_if_it_is_the_only_writer_of_shared_data() {
+    let task = || job("db", "mute", pb::Job::default());
+    for (writer, stays) in [
+        (service("db", "mute", 1), true),
+        (pb::Service { replicas_share_data: true, ..service("db", "mute", 1) }, false),
+        (task(), true),
+        (pb::Service { replicas: Some(2), ..task() }, false),
+    ] {
+        let mut cluster = Cluster::new(2);
+        cluster.deploy(&[mounting("nfs-a:/a", writer.clone())]).run(5);
+        let sick = cluster.task("db").agent;
+        cluster.set_condition(&sick, EngineHangs).run(60);
+        assert_eq!(cluster.tasks("db").iter().any(|task| task.agent == sick), stays, "{writer:?}");
+    }
 }
 
 #[test]

@@ -52,6 +52,13 @@ fn scale(replicas: u32) -> StackChange {
 }
 
 impl Cluster {
+    /// Like [`Cluster::with`], at feature level 1.
+    fn at_level_1_with(services: &[pb::Service]) -> Self {
+        let mut cluster = Self::at_level_1(3);
+        cluster.deploy(services).run(60);
+        cluster
+    }
+
     pub(crate) fn needs(&self, change: StackChange) -> Vec<String> {
         self.command(SHOP, change).allow.into_iter().collect()
     }
@@ -169,6 +176,16 @@ fn two_requests_at_once_do_not_add_up_to_a_second_writer() {
 }
 
 #[test]
+fn a_first_deploy_shares_a_new_volume_without_consent_but_not_an_external_one() {
+    let own = [database("a:/a"), other("a:/a")];
+    let external = own.clone().map(|service| pb::Service { external_volumes: vec!["a".into()], ..service });
+
+    let cluster = Cluster::new(1);
+    assert_eq!(cluster.deploy_needs(&own), NOTHING);
+    assert_eq!(cluster.deploy_needs(&external), ["data:a"]);
+}
+
+#[test]
 fn each_further_service_needs_consent_whatever_the_data_has_already() {
     let third = || mounting("a:/a", service("third", "v1", 1));
     let migrate = || mounting("a:/a", job("migrate", "exit", pb::Job::default()));
@@ -215,11 +232,66 @@ fn a_removed_stack_returns_beside_the_stack_that_has_taken_its_data_only_with_co
 
 #[test]
 fn at_level_1_only_the_second_replica_needs_consent() {
-    let mut cluster = Cluster::at_level_1(3);
-    cluster.deploy(&[database("a:/a")]).run(60);
+    let mut cluster = Cluster::at_level_1_with(&[database("a:/a")]);
     for (replicas, is_second) in [(0, false), (2, true), (3, false), (1, false), (2, true)] {
         assert_eq!(cluster.needs(scale(replicas)) == ["data:a"], is_second, "{replicas}");
         cluster.change(scale(replicas)).run(60);
+    }
+}
+
+#[test]
+fn at_level_1_only_the_first_job_and_the_second_service_need_consent() {
+    let writer = |name| mounting("a:/a", service(name, "v1", 1));
+    let writing_job = |name| mounting("a:/a", job(name, "exit", pb::Job::default()));
+
+    for (old, added, expected) in [
+        (vec![writer("db")], writing_job("backup"), "data:a"),
+        (vec![writer("db"), writing_job("backup")], writing_job("migrate"), ""),
+        (vec![writer("db"), writing_job("backup")], writer("other"), "data:a"),
+        (vec![writer("db"), writer("other")], writer("third"), ""),
+    ] {
+        let new = [&old[..], &[added]].concat();
+        assert_eq!(Cluster::at_level_1_with(&old).deploy_needs(&new).concat(), expected, "{new:?}");
+    }
+}
+
+#[test]
+fn at_level_1_a_writer_counts_for_other_stacks_until_it_has_ended() {
+    let slow = pb::Service { shutdown_delay_ms: Some(20_000), ..database("a:/a") };
+    for change in [scale(0), StackChange::Remove] {
+        let mut cluster = Cluster::at_level_1_with(std::slice::from_ref(&slow));
+        assert_eq!(cluster.change(change).second_stack_needs(SHOP, "a:/a").len(), 1);
+
+        cluster.run(60);
+        assert_eq!(cluster.second_stack_needs(SHOP, "a:/a"), []);
+    }
+}
+
+#[test]
+fn at_level_1_further_replicas_count_with_the_revision_that_they_may_start() {
+    let reader = |program, replicas| mounting("a:/a:ro", service("db", program, replicas));
+    let mut cluster = Cluster::at_level_1_with(&[database("a:/a")]);
+    assert_eq!(cluster.deploy_needs(&[reader("v2", 2)]), ["data:a"]);
+    assert_eq!(cluster.deploy_needs(&[reader("v2", 1), other("a:/a")]), NOTHING);
+
+    // The new slots of a paused update start the last completed revision.
+    let mut paused = reader("crash", 1);
+    paused.update.get_or_insert_default().pause_on_failure = true;
+    cluster.deploy(&[paused]).run(300);
+    assert_eq!(cluster.phase("db"), Phase::Failed);
+    assert_eq!(cluster.needs(scale(2)), ["data:a"]);
+}
+
+#[test]
+fn at_level_1_a_backup_does_not_bring_back_a_second_writer() {
+    let backup = Cluster::at_level_1_with(&[mounting("a:/a", service("db", "v1", 2))]);
+    // Without a running writer, only the backup tells the number of replicas.
+    for (replicas, expected) in [(2, ""), (1, "data:a"), (0, "")] {
+        let mut present = backup.clone();
+        present.change(scale(replicas)).run(60);
+        let mut cluster = restore(backup.clone(), &present);
+        cluster.run(60);
+        assert_eq!(cluster.needs(StackChange::Resume).concat(), expected, "{replicas}");
     }
 }
 
@@ -285,6 +357,17 @@ fn a_repair_returns_to_old_data_only_if_no_other_service_waits_to_write_it() {
         cluster.crash("db.2").run(10);
         assert_eq!(cluster.programs("db.2"), vec!["v1"; repairs], "{mount}");
     }
+}
+
+#[test]
+fn a_repair_does_not_return_to_old_data_that_the_update_of_another_service_is_about_to_write() {
+    let pair = |mounts, program| sharing(mounting(mounts, service("db", program, 2)));
+    let mut cluster = Cluster::with(&[pair("a:/a", "v1"), other("")]);
+    // The rollout stays in the first slot, and no agent is in rack 3.
+    cluster.deploy(&[pair("a:/a:ro b:/b", "mute"), in_rack("3", other("a:/a"))]).run(10);
+
+    cluster.crash("db.2").run(10);
+    assert_eq!(cluster.programs("db.2"), NOTHING);
 }
 
 #[test]
@@ -531,6 +614,15 @@ fn the_data_of_a_removed_stack_exists_before_the_next_stack_has_started() {
         cluster.change(StackChange::Remove).run(60);
         assert_eq!(cluster.deploy(&file).deploy_needs(&[new]), [expected]);
     }
+}
+
+#[test]
+fn the_writer_of_a_removed_stack_counts_for_other_stacks_until_it_has_ended() {
+    let mut cluster = Cluster::with(&[pb::Service { shutdown_delay_ms: Some(20_000), ..database("a:/a") }]);
+    assert_eq!(cluster.change(StackChange::Remove).second_stack_needs(SHOP, "a:/a").len(), 1);
+
+    cluster.run(60);
+    assert_eq!(cluster.second_stack_needs(SHOP, "a:/a"), []);
 }
 
 #[test]

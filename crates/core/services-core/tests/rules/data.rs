@@ -447,6 +447,17 @@ fn a_migration_runs_until_its_agent_has_the_next_image() {
 }
 
 #[test]
+fn an_outdated_instance_that_has_not_started_waits_for_no_pull() {
+    let mut cluster = Cluster::with(&[with_volume(db("v1"))]);
+    cluster.deploy(&[with_volume(db("mute"))]).run(5);
+    let mut new = with_volume(db("v3"));
+    new.task.as_mut().unwrap().container.as_mut().unwrap().docker.as_mut().unwrap().image = "app:3".into();
+
+    settle_with(cluster.deploy(&[new]), &PullResults::new());
+    assert!(is_retired(&cluster));
+}
+
+#[test]
 fn an_update_with_the_same_image_waits_for_no_pull() {
     let mut cluster = updated_to("app:1");
     assert!(settle_with(&mut cluster, &PullResults::new()).is_empty());

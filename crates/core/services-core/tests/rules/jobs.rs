@@ -323,10 +323,11 @@ fn no_request_starts_a_service_while_its_one_off_command_writes_its_data() {
         (scale(0), scale(1)),
     ] {
         let mut cluster = running.clone();
-        cluster.change(off).run(60);
+        cluster.change(off.clone()).run(60);
         cluster.change(StackChange::RunOnce(request("db", &["upgrade"]))).run(5);
         let job = cluster.stack().services.keys().next_back().unwrap().clone();
         assert_eq!(cluster.try_change(on.clone()), Outcome::Denied(refusal(format!("{SHOP}/{job}")).into()));
+        assert!(!matches!(cluster.try_change(off), Outcome::Denied(_)));
 
         cluster.change(StackChange::StopRuns(job, None)).run(5);
         cluster.change(on).run(60);

@@ -207,6 +207,23 @@ fn rule_8_the_slots_that_a_paused_update_has_not_reached_keep_their_revision() {
 }
 
 #[test]
+fn rule_8_a_new_slot_of_a_paused_update_starts_the_old_revision_only_without_a_migration() {
+    for (mounts, expected) in [("data:/data:ro", "v1"), ("data:/data", "sick")] {
+        let file = |program| {
+            let mut service = pb::Service { replicas_share_data: true, ..db_with(mounts, program) };
+            service.update.get_or_insert_default().pause_on_failure = true;
+            [service]
+        };
+        let mut cluster = Cluster::with(&file("v1"));
+        cluster.deploy(&file("sick")).run(60);
+        assert_eq!(cluster.phase("db"), Phase::Failed);
+
+        cluster.change(StackChange::Scale("db".into(), 2)).run(5);
+        assert_eq!(cluster.programs("db.2"), [expected], "{mounts}");
+    }
+}
+
+#[test]
 fn an_update_rolls_back_as_in_version_0_1_until_feature_level_2() {
     let mut cluster = Cluster::at_level_1(1);
     cluster.deploy(&[db("v1")]).run(60);

@@ -10,7 +10,7 @@ use mesarch_state::{
         stack::{Pause, SlotId, WaitReason},
     },
 };
-use mesarch_types::TaskState;
+use mesarch_types::{Millis, TaskState};
 
 use crate::{agents::in_rack, cluster::*};
 
@@ -125,6 +125,27 @@ fn rule_11_a_new_leader_gives_silent_agents_time_to_find_it() {
     let agent = cluster.task("web.1").agent;
     cluster.silence(&agent, false).begin_term(1);
     assert_eq!(cluster.run(60), ["15 +web.1 v1"]);
+}
+
+#[test]
+fn rule_11_a_new_leader_also_waits_for_an_agent_that_was_silent_long_before() {
+    let mut cluster = Cluster::with(&[web("v1")]);
+    let agent = cluster.task("web.1").agent;
+    let since = cluster.simulation.now.saturating_sub(Millis::from_secs(20));
+    cluster.set_silence(&agent, Some(Silence { since, excuse: None })).begin_term(1);
+    assert_eq!(cluster.run(60), ["15 +web.1 v1"]);
+}
+
+#[test]
+fn rule_11_a_slot_that_seeks_room_does_not_wait_again_for_a_new_leader() {
+    let mut cluster = Cluster::new(1);
+    cluster.deploy(&[service("web", "v1", 1)]).run(60);
+    let agent = cluster.task("web").agent;
+    cluster.silence(&agent, false).run(30);
+
+    cluster.begin_term(1);
+    cluster.add_agent();
+    assert_eq!(cluster.run(60), ["0 +web.1 v1"]);
 }
 
 #[test]

@@ -2,8 +2,8 @@
 
 use mesarch_proto::stack as pb;
 use mesarch_state::{
-    Outcome,
-    command::{Inventory, StackChange},
+    Command, Outcome,
+    command::{ForgetVolume, Inventory, StackChange},
     model::stack::{Phase, RunState, WaitReason},
     outcome::StackError,
 };
@@ -100,6 +100,27 @@ fn rule_19_the_reports_protect_a_stack_that_the_backup_lacks() {
     machines.attach(&mut early, 1);
     assert_eq!(early.run(60), NOTHING);
     assert_eq!(early.waits("db"), [WaitReason::Consent]);
+}
+
+#[test]
+fn rule_19_a_reported_volume_has_a_history_also_if_the_backup_lacks_its_stack() {
+    for before in ["a", ""] {
+        let (machines, backup) = Machines::with_history(before, "b");
+        let cluster = machines.restore(backup, &[0, 1]);
+        assert!(cluster.state().has_history(&"b".into()), "{before}");
+        assert!(!cluster.state().has_history(&"c".into()), "{before}");
+    }
+}
+
+#[test]
+fn rule_19_the_deletion_of_a_volume_drops_only_its_own_reports() {
+    let (machines, backup) = Machines::with_history("", "b");
+    for (deleted, expected) in [("b", ""), ("c", "data:b")] {
+        let mut cluster = machines.restore(backup.clone(), &[0, 1]);
+        let agent = cluster.agents[1].clone();
+        cluster.apply(Command::ForgetVolume(ForgetVolume { volume: deleted.into(), agent }));
+        assert_eq!(cluster.deploy_needs(&[database("a:/data")]).concat(), expected, "{deleted}");
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use mesarch_proto::{
 use mesarch_services_core::{Finding, find_conflicts, locate, remaining_copy};
 use mesarch_state::{
     Command,
-    command::{MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
+    command::{ForgetVolume, MarkAgentGone, RecordUpdates, StackChange, StatusUpdate},
     model::stack::{Location, WaitReason},
 };
 use mesarch_types::{Reason, Source, TaskState, UpdateUuid, data::MountRefusal};
@@ -17,6 +17,7 @@ use serde_json::json;
 use crate::{
     agents::restore,
     cluster::*,
+    consent::database,
     data::{PATH, db, files, moved_after_backup, shared, with_path},
 };
 
@@ -85,6 +86,22 @@ fn rule_12_a_named_volume_waits_if_a_service_has_used_it_without_a_record() {
 
     for cluster in [ephemeral, on_each_agent, removed] {
         assert_awaits_silent_agent(cluster, with_volume(db("v1")));
+    }
+}
+
+#[test]
+fn rule_12_the_volume_of_a_removed_stack_has_a_history_until_it_is_deleted() {
+    let with_history =
+        |cluster: &Cluster| ["a", "b", "new"].map(|name| cluster.state().has_history(&name.into()));
+
+    for service in [database("a:/a b:/b"), global(database("a:/a b:/b"))] {
+        let mut cluster = Cluster::with(&[service]);
+        let agent = cluster.task("db").agent;
+        cluster.change(StackChange::Remove).run(60);
+        assert_eq!(with_history(&cluster), [true, true, false]);
+
+        cluster.apply(Command::ForgetVolume(ForgetVolume { volume: "a".into(), agent }));
+        assert_eq!(with_history(&cluster), [false, true, false]);
     }
 }
 

@@ -14,7 +14,7 @@ use crate::{
     agents::{restore, restore_without_agents},
     cluster::*,
     consent::{NOTHING, database, mounting, other, with_tmpfs},
-    data::db,
+    data::{PATH, db, shared},
 };
 
 const NFS: &str = "nfs-a:/a";
@@ -63,6 +63,15 @@ impl Cluster {
             ChangeStack { allow: [name.to_owned()].into(), ..self.command(SHOP, StackChange::Resume) };
         self.apply(Command::ChangeStack(resume));
         self
+    }
+
+    /// A cluster whose agents share the host path `/srv/db`.
+    fn with_shared_path() -> Self {
+        let mut cluster = Self::new(3);
+        for agent in 0..3 {
+            cluster.finds(PATH, agent, shared());
+        }
+        cluster
     }
 
     /// A cluster whose database writes shared data on an agent that is gone, and that instance.
@@ -142,6 +151,7 @@ fn replicas_from_level_1_are_repaired_until_a_deploy_or_scaling_up_asks_for_the_
     assert_eq!(cluster.programs("db"), ["v1"; 3]);
     assert!(cluster.asks_for_the_line(cluster.deployment(&file, false)));
     assert!(cluster.asks_for_the_line(scale(4)));
+    assert!(!cluster.asks_for_the_line(StackChange::Resume));
 
     cluster.change(scale(2)).change(StackChange::Stop("db".into())).run(60);
     cluster.change(StackChange::Start("db".into())).run(60);
@@ -149,6 +159,31 @@ fn replicas_from_level_1_are_repaired_until_a_deploy_or_scaling_up_asks_for_the_
 
     cluster.change(scale(1)).run(60);
     assert!(!cluster.stack().services["db"].has_replicas_of_level_1);
+}
+
+#[test]
+fn a_single_replica_from_level_1_is_a_single_writer() {
+    let mut cluster = Cluster::at_level_1(2);
+    cluster.deploy(&[database(NFS)]).run(60);
+    cluster.raise_level();
+
+    let agent = cluster.task("db").agent;
+    assert_eq!(cluster.mark_gone(&agent).run(60), NOTHING);
+}
+
+#[test]
+fn an_ephemeral_service_on_shared_data_is_a_single_writer_only_with_one_replica() {
+    for (replicas, is_single) in [(1, true), (2, false)] {
+        let backup = mounting("/srv/db:/a", service("backup", "v1", replicas));
+        let mut cluster = Cluster::with_shared_path();
+        // Only the survey for a service that is not ephemeral finds that the path is shared.
+        cluster.deploy(&[database("/srv/db:/a")]).run(60);
+        cluster.deploy(&[pb::Service { is_ephemeral: true, ..backup }]).run(60);
+        assert_eq!(cluster.tasks("backup").len(), replicas as usize);
+
+        let writers = cluster.state().writers_on(&cluster.task("backup").agent, cluster.simulation.now);
+        assert_eq!(writers.iter().any(|writer| writer.service == "backup"), is_single);
+    }
 }
 
 #[test]
@@ -223,6 +258,20 @@ fn the_wait_outlasts_the_slot_the_service_the_stack_and_the_name_of_the_volume()
 }
 
 #[test]
+fn an_abandoned_writer_blocks_the_paths_above_and_below_its_own() {
+    let mut cluster = Cluster::with_shared_path();
+    cluster.deploy(&[database("/srv/db:/a")]).run(60);
+    let agent = cluster.task("db").agent;
+    cluster.mark_gone(&agent).run(60);
+
+    for (path, is_blocked) in [("/srv", true), ("/srv/db/wal", true), ("/srv/db2", false)] {
+        let mut cluster = cluster.clone();
+        cluster.deploy(&[database(&format!("{path}:/a"))]).run(60);
+        assert_eq!(cluster.waits("db") == [WaitReason::AbandonedWriter], is_blocked, "{path}");
+    }
+}
+
+#[test]
 fn readers_jobs_and_writers_of_other_data_do_not_wait() {
     let (cluster, _) = Cluster::with_abandoned_writer();
     for added in
@@ -290,6 +339,26 @@ fn the_writer_of_a_retired_agent_is_unreachable_until_the_report() {
 }
 
 #[test]
+fn only_the_writing_services_of_a_retired_agent_wait_for_a_report_and_only_from_level_2() {
+    let job = mounting(NFS, job("db", "slow", pb::Job::default()));
+    for (mut cluster, service, waits) in [
+        (Cluster::new(1), database(NFS), true),
+        (Cluster::new(1), database("nfs-a:/a:ro"), false),
+        (Cluster::new(1), job, false),
+        (Cluster::at_level_1(1), database(NFS), false),
+    ] {
+        cluster.deploy(std::slice::from_ref(&service)).run(5);
+        let task = cluster.task("db");
+        cluster.retire(&task.agent);
+
+        let report = cluster.shutdown_of(&task);
+        assert_eq!(cluster.state().awaits_report(&report, cluster.simulation.now), waits, "{service:?}");
+        let away = cluster.state().unreachable_agent(&task.agent).unwrap();
+        assert_eq!(away.tasks.len(), usize::from(waits), "{service:?}");
+    }
+}
+
+#[test]
 fn a_writer_of_local_data_that_outlives_the_removal_of_its_agent_gets_no_successor() {
     let mut cluster = Cluster::with(&[database("a:/a")]);
     let task = cluster.task("db");
@@ -311,6 +380,31 @@ fn a_writer_that_the_backup_lacks_blocks_its_data_too() {
     cluster.mark_gone(&present.task("db").agent);
     assert_eq!(cluster.change(StackChange::Resume).run(600), NOTHING);
     assert_eq!(cluster.waits("db"), [WaitReason::AbandonedWriter]);
+}
+
+#[test]
+fn an_instance_that_the_backup_lacks_leaves_a_record_only_as_the_single_writer_of_shared_data() {
+    let declared = pb::Service { replicas_share_data: true, ..database(NFS) };
+    let job = mounting(NFS, job("db", "slow", pb::Job::default()));
+
+    for (service, records) in [
+        (database(NFS), 1),
+        (declared, 0),
+        (job, 0),
+        (global(database(NFS)), 0),
+        (database("nfs-a:/a:ro"), 0),
+        (database("a:/a"), 0),
+    ] {
+        // The backup has the definition, but no instance.
+        let mut backup = Cluster::new(1);
+        backup.deploy(std::slice::from_ref(&service));
+        let mut present = backup.clone();
+        present.run(5);
+
+        let mut cluster = restore(backup, &present);
+        cluster.mark_gone(&present.task("db").agent);
+        assert_eq!(cluster.state().abandoned_writers().count(), records, "{service:?}");
+    }
 }
 
 #[test]
@@ -336,9 +430,36 @@ fn after_a_restore_a_writer_may_be_on_any_agent_that_has_not_answered() {
 }
 
 #[test]
+fn after_a_restore_only_a_reported_instance_shows_that_the_writer_is_on_no_other_agent() {
+    let present = Cluster::with(&[database(NFS)]);
+    let own = present.task("db").agent;
+    let lost = present.agents.iter().find(|agent| **agent != own).unwrap();
+
+    let mut cluster = restore_without_agents(present.clone(), &present);
+    assert_eq!(cluster.clone().mark_gone(lost).state().abandoned_writers().count(), 1);
+
+    cluster.attach(&own, present.inventory(&own));
+    assert_eq!(cluster.mark_gone(lost).state().abandoned_writers().count(), 0);
+}
+
+#[test]
 fn at_level_1_the_successor_waits_for_the_grace_period() {
     let mut cluster = Cluster::at_level_1(2);
     cluster.deploy(&[database(NFS)]).run(60);
     let agent = cluster.task("db").agent;
     assert_eq!(cluster.mark_gone(&agent).run(60), ["5 +db.1 v1"]);
+}
+
+#[test]
+fn at_level_1_only_a_single_writer_on_a_removed_agent_gets_a_grace_period() {
+    let mut crashed = Cluster::at_level_1(2);
+    crashed.deploy(&[database(NFS)]).run(60);
+    assert_eq!(crashed.crash("db").run(60), ["1 +db.1 v1"]);
+
+    for service in [replicated(NFS, "v1", 2), pb::Service { is_ephemeral: true, ..database("a:/a") }] {
+        let mut cluster = Cluster::at_level_1(2);
+        cluster.deploy(std::slice::from_ref(&service)).run(60);
+        let agent = cluster.task("db.1").agent;
+        assert_eq!(cluster.mark_gone(&agent).run(60), ["1 +db.1 v1"], "{service:?}");
+    }
 }

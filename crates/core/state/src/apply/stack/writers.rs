@@ -64,11 +64,8 @@ impl ApplyContext<'_> {
 
         let mut writers = self.state.writers_on(agent, self.at.now);
         writers.retain(|writer| !allow.contains(&writer.consent_name()));
-        let records = &mut self.state.abandoned_writers;
-        records.extend(writers);
-        while records.len() > ABANDONED_WRITERS_MAX {
-            records.pop_front();
-        }
+        self.state.abandoned_writers.extend(writers);
+        self.state.prune_abandoned_writers();
     }
 
     /// Frees the blocked data of a stack that `allow` names.
@@ -132,6 +129,12 @@ impl ApplyContext<'_> {
 }
 
 impl State {
+    fn prune_abandoned_writers(&mut self) {
+        while self.abandoned_writers.len() > ABANDONED_WRITERS_MAX {
+            self.abandoned_writers.pop_front();
+        }
+    }
+
     /// Returns true if a report ends a wait. Other reports need no log entry.
     pub fn awaits_report(&self, report: &ReportShutdown, now: Millis) -> bool {
         !self.instances_ended_by(report).is_empty() || !self.writers_ended_by(report, now).is_empty()
@@ -155,5 +158,39 @@ impl State {
                 && now < writer.removed_at.saturating_add(REPORT_WITHIN)
         });
         ended.cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use mesarch_types::{LaunchId, Role};
+
+    use super::*;
+
+    fn writer_removed_at(removed_at: Millis) -> AbandonedWriter {
+        AbandonedWriter {
+            volume: "data".into(),
+            files: "data".to_owned(),
+            stack: "shop".to_owned(),
+            role: Role::any(),
+            service: "db".to_owned(),
+            launch: LaunchId::default(),
+            agent: "S1".into(),
+            host: "node1".to_owned(),
+            nonce: None,
+            removed_at,
+            lost_at: removed_at,
+        }
+    }
+
+    #[test]
+    fn only_the_oldest_writers_above_the_limit_are_forgotten() {
+        let mut state = State::new();
+        let times = (0..ABANDONED_WRITERS_MAX as u64 + 2).map(Millis);
+        state.abandoned_writers = times.map(writer_removed_at).collect();
+
+        state.prune_abandoned_writers();
+        assert_eq!(state.abandoned_writers.len(), ABANDONED_WRITERS_MAX);
+        assert_eq!(state.abandoned_writers[0].removed_at, Millis(2));
     }
 }
