@@ -227,6 +227,13 @@ mod tests {
     }
 
     #[test]
+    fn only_the_id_of_a_host_path_has_a_path() {
+        assert_eq!(VolumeId::of_source("shop", "/srv/db").host_path(), Some("/srv/db"));
+        assert_eq!(VolumeId::of_source("shop", "data").host_path(), None);
+        assert_eq!(VolumeId::of_slot("shop", "db", 7).host_path(), None);
+    }
+
+    #[test]
     fn system_paths_are_compared_by_components() {
         let paths = ["/", "/var/run/docker.sock", "/tmp", "/tmpdata", "/etc/app", "/srv"];
         assert_eq!(paths.map(is_system_path), [true, true, true, false, false, false]);

@@ -27,6 +27,7 @@ use crate::{Container, ContainerKind, Ending, RunContainers, Running, Settings, 
 
 mod folders;
 mod images;
+mod mounts;
 mod refusals;
 mod slots;
 

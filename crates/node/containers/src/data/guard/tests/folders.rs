@@ -4,7 +4,7 @@ use rustix::fs::{XattrFlags, getxattr, setxattr};
 use tokio::{sync::oneshot, task::JoinHandle};
 
 use super::*;
-use crate::data::folder_id::TAG_ATTRIBUTE;
+use crate::{data::folder_id::TAG_ATTRIBUTE, process::ProcessId};
 
 const REPLACED: &str = "is not the folder";
 const EMPTIED: &str = "had files at its last use";
@@ -152,6 +152,19 @@ async fn an_instance_may_consume_the_files_of_one_that_has_ended() {
     fs::remove_file(path.join("rows")).unwrap();
     consumer.end().await;
     assert_eq!(machine.refusal(Use::Local, &id).await, None, "another stack has consumed them");
+}
+
+#[tokio::test]
+async fn the_end_of_a_task_leaves_the_other_users_of_its_folder_recorded() {
+    let machine = Machine::new();
+    let (id, _) = machine.host_path("db");
+    let watch = machine.start(&[(Use::Local, &id)]).await.unwrap();
+    // All tasks of a test have the same executor.
+    let executors = vec![ProcessId::own().unwrap(); 2];
+    machine.volumes.marks.update(&id, |mark| mark.sources[0].executors = executors).await.unwrap();
+
+    end(watch, 0).await;
+    assert_eq!(machine.volumes.marks.get(&id).await.unwrap().sources[0].executors.len(), 1);
 }
 
 #[tokio::test]

@@ -85,6 +85,16 @@ async fn a_moved_volume_waits_until_the_file_lists_it_and_the_old_one_stays_moun
 }
 
 #[tokio::test]
+async fn an_earlier_volume_that_a_mount_has_covered_does_not_return() {
+    let machine = Machine::new();
+    let (id, _) = machine.host_path("db");
+    let slot = slot();
+    start(&machine, &[(Use::Local, &id), (Use::Local, &slot)], &[MOUNT, "/cache"]).await.unwrap();
+
+    assert_eq!(start(&machine, &[(Use::Local, &slot)], &[]).await.unwrap(), ["/cache"]);
+}
+
+#[tokio::test]
 async fn jobs_and_first_starts_never_wait() {
     let machine = Machine::new();
     let (id, path) = machine.host_path("db");

@@ -98,3 +98,13 @@ async fn data_that_was_copied_to_the_agent_needs_a_path() {
 
     assert!(start(&machine, BOUND, &[]).await.unwrap_err().contains("add their paths"));
 }
+
+#[tokio::test]
+async fn a_slot_keeps_at_most_64_anonymous_volumes() {
+    let machine = Machine::new();
+    let paths: Vec<_> = (0..65).map(|number| format!("/data{number}")).collect();
+    let paths: Vec<_> = paths.iter().map(String::as_str).collect();
+
+    assert!(start(&machine, BOUND, &paths).await.unwrap_err().contains("the limit is 64"));
+    assert_eq!(start(&machine, BOUND, &paths[..64]).await.unwrap().len(), 64);
+}
