@@ -5,6 +5,7 @@ use std::process::Stdio;
 use anyhow::{Result, ensure};
 
 use super::daily_work::cluster;
+use crate::e2e::security::agent_id;
 use crate::support::command::{Running, finish};
 
 const FILE: &str = r#"
@@ -153,6 +154,44 @@ volumes: { data: {} }
         shell.exits(0, line, "").await?;
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs root"]
+async fn gone_with_allow_starts_the_successor_of_a_writer_whose_agent_does_not_answer() -> Result<()> {
+    const DATABASE: &str = "
+name: shop
+services:
+  db:
+    command: sleep 600
+    volumes: ['DATA:DATA']
+    deploy: { update_config: { monitor: 0s } }
+";
+    // Paths below /tmp are system paths, which have no data.
+    let shared = tempfile::tempdir_in("/srv")?;
+    let data = shared.path().join("db");
+    // An empty shared path counts as not mounted.
+    std::fs::create_dir(&data)?;
+    let (cluster, shell) = cluster(1, 2, &[&format!("--shared-path={}", shared.path().display())]).await?;
+    let first = agent_id(&cluster, 0).await?;
+    let second = agent_id(&cluster, 1).await?;
+
+    let path = cluster.dir().join("shop.yml");
+    std::fs::write(&path, DATABASE.replace("DATA", &data.to_string_lossy()))?;
+    shell.out(&format!("deactivate {second}")).await?;
+    shell.out(&format!("stack deploy {} --yes", path.display())).await?;
+    shell.out(&format!("reactivate {second}")).await?;
+
+    // A paused agent cannot report the end of its writer.
+    cluster.agents[0].pause()?;
+    let name = format!("data:shop:{}", data.display());
+    let refusal = shell.exits(2, &format!("gone {first} --allow data:other --yes"), "").await?.err;
+    ensure!(refusal.contains(&name), "{refusal}");
+    let result = shell.out(&format!("gone {first} --allow {name} --yes")).await?;
+    ensure!(result.ends_with("is gone\n"), "{result}");
+
+    shell.shows("get tasks --all", &["gone_by_operator", "running"]).await?;
+    cluster.agents[0].resume()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,8 +11,8 @@
 use anyhow::{Context, Result, ensure};
 use mesarch_client::{MachineRole, join};
 use mesarch_proto::link::{
-    FindObsoleteRequest, FromAgent, Register, agent_link_client::AgentLinkClient, from_agent::Kind,
-    images_client::ImagesClient,
+    FindObsoleteRequest, FromAgent, Register, ReportShutdownRequest, agent_link_client::AgentLinkClient,
+    from_agent::Kind, images_client::ImagesClient,
 };
 use mesarch_proto::mesos::v1::AgentInfo;
 use mesarch_proto::security::{
@@ -167,6 +167,38 @@ async fn agent_keys() -> Result<()> {
     Ok(())
 }
 
+/// Reports the shutdown of an agent. Returns the code of the reply.
+async fn report_shutdown(channel: &Channel, agent: &str, nonce: [u8; 16]) -> Code {
+    let report =
+        ReportShutdownRequest { agent: agent.to_owned(), nonce: nonce.to_vec().into(), newest: None };
+    let reply = AgentLinkClient::new(channel.clone()).report_shutdown(report).await;
+    reply.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
+async fn shutdown_reports() -> Result<()> {
+    let cluster = Cluster::start(1, 0, secure()).await?;
+    let token: JoinToken = administer(&cluster, &["join-token", "create", "agent"]).await?.parse()?;
+    let joined = Identity::in_memory(MachineRole::Agent)?;
+    let stranger = Identity::in_memory(MachineRole::Agent)?;
+    join::join(&joined, &token, &[], join_request(Machine::AgentNonce(NONCE.to_vec().into()))).await?;
+    let connect =
+        async |identity| channel(&cluster, &Connector::joining(identity, Trust::pinned(token.ca))).await;
+    let joined = connect(&joined).await?;
+    let stranger = connect(&stranger).await?;
+
+    ensure!(register(joined.clone(), NONCE).await? == Code::Ok);
+    let id = administer(&cluster, &["get", "agents", "-o", "name"]).await?;
+    ensure!(report_shutdown(&joined, &id, NONCE).await == Code::Ok);
+    ensure!(report_shutdown(&stranger, &id, NONCE).await == Code::Unauthenticated);
+    ensure!(report_shutdown(&joined, &id, [2; 16]).await == Code::Unauthenticated);
+
+    // The key of a gone agent is revoked, but still reports for that agent.
+    administer(&cluster, &["gone", &id, "--yes"]).await?;
+    ensure!(report_shutdown(&joined, &id, NONCE).await == Code::Ok);
+    ensure!(report_shutdown(&joined, "other", NONCE).await == Code::Unauthenticated);
+    Ok(())
+}
+
 async fn links_of_one_agent() -> Result<()> {
     let cluster = Cluster::start(1, 0, secure()).await?;
     let token: JoinToken =
@@ -243,6 +275,12 @@ async fn a_join_token_needs_its_secret_and_its_ca() {
 #[ignore = "slow"]
 async fn an_agent_needs_the_key_with_which_it_has_joined() {
     agent_keys().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn only_the_key_of_an_agent_reports_its_shutdown() {
+    shutdown_reports().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -70,7 +70,7 @@ async fn operate(cluster: &Cluster, call: &Value) -> Result<()> {
 }
 
 /// Returns the id of the agent at `index`.
-async fn agent_id(cluster: &Cluster, index: usize) -> Result<String> {
+pub(crate) async fn agent_id(cluster: &Cluster, index: usize) -> Result<String> {
     let agents = cluster.operator().get_json("/slaves").await?;
     let mut agents = agents["slaves"].as_array().into_iter().flatten();
     let agent = agents.find(|agent| agent["port"] == cluster.agents[index].address.port());

@@ -35,3 +35,4 @@ mod reads_test;
 mod render_test;
 mod streams_test;
 mod subscribe_test;
+mod volumes_test;

@@ -420,3 +420,23 @@ async fn progress(operator: &Operator, found: &Objects, agent: &Agent) -> Option
         ),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn allow_frees_only_the_blocked_data_that_it_names() {
+        let data = |volume: &str| BlockedData { stack: "shop".to_owned(), volume: volume.to_owned() };
+        let agent = Agent { blocked_data: vec![data("db"), data("queue")], ..Agent::default() };
+
+        let (freed, blocked) = split_blocked_data(&agent, &["data:db".to_owned()]).unwrap();
+        assert_eq!(freed, [&data("db")]);
+        assert_eq!(blocked, [&data("queue")]);
+
+        for wrong in ["db", "data:other"] {
+            let error = split_blocked_data(&agent, &[wrong.to_owned()]).unwrap_err();
+            assert!(error.to_string().contains("names no shared data"), "{error}");
+        }
+    }
+}
