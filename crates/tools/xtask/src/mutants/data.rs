@@ -11,7 +11,7 @@ pub(super) const TARGETS: &[Target] = &[
         name: "types",
         programs: &["--lib"],
         tests: &["data::"],
-        functions: &[("data.rs", "is_system_path is_volume_name bound_directory of")],
+        functions: &[("data.rs", "is_system_path is_volume_name bound_directory of host_path")],
         accepted: &[],
     },
     Target {
@@ -30,10 +30,11 @@ pub(super) const TARGETS: &[Target] = &[
         group: "core",
         name: "state",
         programs: &["--lib"],
-        tests: &["convert::tests", "operation::tests", "tests::shared_volume"],
+        tests: &["convert::tests", "operation::tests", "tests::shared_volume", "writers::tests"],
         functions: &[
             ("apply/convert.rs", "convert_resources offers_with overlaps check_unused"),
             ("apply/operation.rs", "note_leaving adopt_resources"),
+            ("apply/stack/writers.rs", "prune_abandoned_writers"),
             ("model/agent.rs", "check_left"),
         ],
         accepted: &[(
@@ -49,11 +50,14 @@ pub(super) const TARGETS: &[Target] = &[
         tests: &[
             "agents::",
             "conditions::",
+            "consent::",
             "data::",
             "jobs::a_one_off",
+            "jobs::no_request_starts",
             "migrations::",
             "places::rule_4_a_rollback",
             "queue::",
+            "since_backup::",
             "stale_steps::",
             "surveys::",
             "volumes::",
@@ -61,9 +65,12 @@ pub(super) const TARGETS: &[Target] = &[
         ],
         functions: &[
             ("apply/stack/anonymous.rs", "settle_anonymous_volumes newest_unbound_copy"),
-            ("apply/stack/instances.rs", "is_failed_start"),
+            ("apply/stack/consent.rs", "begin_removal"),
+            ("apply/stack/instances.rs", "is_failed_start end_instance"),
+            ("apply/stack/mod.rs", "resize"),
+            ("apply/stack/one_off.rs", "check_no_start_beside_one_off"),
             ("apply/stack/runs.rs", "give_up_instance count_as_lost"),
-            ("apply/stack/step.rs", "add_instance"),
+            ("apply/stack/step.rs", "add_instance end_failed_rollout"),
             (
                 "apply/stack/volumes.rs",
                 "assign_volume forget_volume record_survey plan_volumes may_use_on planned_volumes \
@@ -72,20 +79,32 @@ pub(super) const TARGETS: &[Target] = &[
             ),
             (
                 "apply/stack/writers.rs",
-                "check_replicas free_named_data replace_writers instances_ended_by writers_ended_by",
+                "check_replicas abandon_writers free_named_data replace_writers forget_writers awaits_report \
+                 instances_ended_by writers_ended_by",
+            ),
+            ("level_1.rs", "has_replicas_of_level_1 keep_replicas"),
+            (
+                "model/stack/consent.rs",
+                "newly_shared_data is_shared_by_replicas of reaching have_data has_further_service \
+                 has_new_group reported_volumes removed_uses",
+            ),
+            (
+                "model/stack/consent/level_1.rs",
+                "newly_shared_data_at_level_1 of ending_uses present_uses concurrent_uses",
             ),
             ("model/stack/definition.rs", "is_always_stop_first written_data"),
             ("model/stack/history.rs", "volumes_left_by has_history has_used_without_record"),
             ("model/stack/migration.rs", "may_migrate record_migration supersedes fallback"),
-            ("model/stack/removed.rs", "record_global_volumes"),
+            ("model/stack/removed.rs", "record_global_volumes has_used forget"),
             ("model/stack/volume.rs", "admits"),
             (
                 "model/stack/writers.rs",
                 "conflicts_with is_single_writer written_shared_data blocked_until data_of_single_writer \
-                 needs_report_of_end data_of_unknown_writer writers_on possible_writers_after_restore",
+                 needs_report_of_end data_of_unknown_writer writers_on possible_writers_after_restore \
+                 blocking_writers writers_blocking_stack possible_writer",
             ),
         ],
-        accepted: &[],
+        accepted: &[("replace > with >= in Stack::supersedes", "a revision always runs like itself")],
     },
     Target {
         group: "core",
@@ -108,18 +127,19 @@ pub(super) const TARGETS: &[Target] = &[
         ],
         functions: &[
             ("agents/filter.rs", "agents_with_data"),
-            ("classify.rs", "must_leave awaits_return start excludes_successor"),
+            ("classify.rs", "must_leave awaits_return start excludes_successor may_be_migrating"),
             (
                 "data.rs",
                 "located_volumes keeps_anonymous_volumes binding has_moved is_only_shared_writer \
                  used_volumes stack_volumes possible_user may_be_bound_by_image awaited_agent \
                  may_start_elsewhere awaits_handover needs_anonymous_volumes is_bound has_local_data \
-                 is_handed_over is_surplus_writer",
+                 is_handed_over is_surplus_writer may_start_writer",
             ),
+            ("level_1.rs", "end_of_grace"),
             ("mounts.rs", "mount host_path of used_by writes_data"),
             ("user_namespaces.rs", "choose refusals anonymous_volumes"),
             ("placement/choice.rs", "check_other_writers"),
-            ("replacement.rs", "stops_first must_return awaited_until"),
+            ("replacement.rs", "stops_first must_return awaited_until blocked_until"),
             ("rollout.rs", "is_failed_trial may_migrate has_unhealthy_migration"),
             ("survey.rs", "locate find_conflicts remaining_copy judge is_expected distinct_copies"),
             ("task.rs", "data_volumes"),
@@ -158,10 +178,11 @@ pub(super) const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["data::"],
         functions: &[
-            ("data/anonymous.rs", "slot"),
+            ("data/anonymous.rs", "slot with_earlier"),
             ("data/guard.rs", "prepare lock"),
-            ("data/guard/actions.rs", "apply record_source record_paths"),
+            ("data/guard/actions.rs", "apply record_source record_paths data_uses"),
             ("data/guard/facts.rs", "look loss find_unmounted_path"),
+            ("data/guard/mounts.rs", "list named_mount host_path_mounts anonymous_mounts"),
             (
                 "data/guard/rules.rs",
                 "decide check_source unmounted_shared_path other_options missing_external_volume lost_folder \
@@ -210,6 +231,7 @@ pub(super) const TARGETS: &[Target] = &[
         programs: &["--lib"],
         tests: &["operator::stacks"],
         functions: &[
+            ("operator/stacks/level_1.rs", "drop_newer_fields"),
             ("operator/stacks/request.rs", "check_name_keeps_role check_no_duplicate"),
             ("operator/stacks/volumes.rs", "check_has_files check_unused"),
         ],
@@ -219,8 +241,11 @@ pub(super) const TARGETS: &[Target] = &[
         group: "program",
         name: "cli",
         programs: &["--lib"],
-        tests: &["stack::volume::"],
-        functions: &[("commands/stack/volume.rs", "select select_for_removal")],
+        tests: &["drain::", "stack::volume::"],
+        functions: &[
+            ("commands/drain.rs", "consent_name split_blocked_data"),
+            ("commands/stack/volume.rs", "select select_for_removal"),
+        ],
         accepted: &[],
     },
     Target {
