@@ -62,7 +62,8 @@ fn task_ids<'a>(slots: &[SlotFacts<'a>]) -> Vec<&'a TaskId> {
 fn has_had_spare_slot(slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) -> bool {
     let has_two = |slot: &SlotFacts<'_>| {
         let instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
-        instances.map(|instance| instance.fingerprint).collect::<BTreeSet<_>>().len() > 1
+        let reachable = instances.filter(|instance| instance.is_reachable);
+        reachable.map(|instance| instance.fingerprint).collect::<BTreeSet<_>>().len() > 1
     };
 
     let first = &slots[0];
