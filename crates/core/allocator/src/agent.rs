@@ -52,7 +52,7 @@ pub(crate) struct HotFields {
 ///
 /// The struct is small and has no heap allocations in the usual case (one holder, one filter), because memory
 /// access dominates the time of a plan over many agents.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Agent {
     pub(crate) id: AgentId,
     pub(crate) version: u64,
@@ -81,7 +81,7 @@ pub(crate) struct Agent {
 }
 
 /// Agent data that a plan does not read.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ColdFields {
     /// The agent's part of the cluster's totals, in which a shared resource counts once.
     total_amounts: Vec<Amount>,
@@ -89,7 +89,7 @@ pub(crate) struct ColdFields {
 }
 
 /// All agents, and sets of agents.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Agents {
     pub(crate) slots: Slab<AgentIx, Agent>,
     by_id: Index<AgentId, AgentIx>,

@@ -28,7 +28,7 @@ use crate::{
 ///
 /// Changes may arrive in any order. For example, held resources may be recorded before their agent or
 /// framework.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Allocator {
     pub(crate) config: Config,
     pub(crate) kinds: ResourceKinds,

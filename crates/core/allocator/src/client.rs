@@ -11,7 +11,7 @@ use crate::{
     role_tree::WeightAndPriority,
 };
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Framework {
     pub(crate) id: FrameworkId,
     /// `None` if the framework is unknown but still holds resources.
@@ -26,7 +26,7 @@ pub(crate) struct Framework {
 }
 
 /// One framework in one of its roles.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Client {
     pub(crate) framework: FrameworkIx,
     pub(crate) role: Role,
@@ -48,7 +48,7 @@ pub(crate) struct Client {
 }
 
 /// All frameworks and clients, and sets of clients.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Clients {
     pub(crate) frameworks: Slab<FrameworkIx, Framework>,
     by_id: Index<FrameworkId, FrameworkIx>,

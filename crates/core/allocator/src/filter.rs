@@ -32,7 +32,7 @@ impl Filter {
 }
 
 /// Index of all filters by expiry time, with their number.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Filters {
     ends: BTreeSet<(Millis, AgentIx, ClientIx)>,
     pub(crate) count: usize,

@@ -31,7 +31,7 @@ const FAILURES_MAX: usize = 8;
 const OFFER_CHECK_INTERVAL: Millis = Millis::from_secs(1);
 
 /// The clients that wait with a gang.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Gangs {
     waiting: BTreeMap<ClientIx, WaitingGang>,
     /// The keys of `waiting`.
@@ -43,7 +43,7 @@ pub(crate) struct Gangs {
     next_offer_check: Millis,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct WaitingGang {
     demand: Demand,
     /// The number of the plan with the last search; 0 after a new demand.

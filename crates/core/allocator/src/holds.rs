@@ -63,7 +63,7 @@ pub(crate) struct ClaimKey {
 }
 
 /// The claims and their holds.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Holds {
     claims: BTreeMap<ClaimKey, Claim>,
     /// The claims that have a hold.
@@ -88,7 +88,7 @@ pub(crate) struct Holds {
 }
 
 /// A demand that waits.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Claim {
     demand: Demand,
     since: Millis,

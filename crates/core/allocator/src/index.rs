@@ -51,6 +51,7 @@ slot!(
 
 /// Maps names to slots. The type hides iteration, so that the order of the hash map cannot influence results.
 #[expect(clippy::disallowed_types, reason = "never iterated, fixed hash keys")]
+#[derive(Clone)]
 pub(crate) struct Index<K, S>(std::collections::HashMap<K, S, FixedState>);
 
 impl<K: Eq + Hash, S: Slot> Index<K, S> {
@@ -86,7 +87,7 @@ impl<K, S> fmt::Debug for Index<K, S> {
 }
 
 /// A slab with dense slot numbers. The number of a removed entry is reused.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Slab<S, T> {
     slots: Vec<Option<T>>,
     free: Vec<u32>,

@@ -29,7 +29,7 @@ pub struct InversePlan {
 }
 
 /// Sets of agents for planning inverse offers.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Inverse {
     /// Agents with planned maintenance.
     with_maintenance: BitSet,
@@ -42,7 +42,7 @@ pub(crate) struct Inverse {
 }
 
 /// Outstanding and declined inverse offers of one agent.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct InverseOfferState {
     outstanding: Vec<FrameworkIx>,
     refusals: Vec<(FrameworkIx, Millis)>,

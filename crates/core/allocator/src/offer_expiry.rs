@@ -53,14 +53,14 @@ pub(crate) struct OutstandingOffer {
     is_leftover: bool,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct AgentOffers {
     offers: Vec<OutstandingOffer>,
     check_at: Millis,
 }
 
 /// Index of the outstanding offers that have not expired. Empty if offers have no timeout.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct OutstandingOffers {
     agent_of: BTreeMap<OfferId, AgentIx>,
     by_agent: BTreeMap<AgentIx, AgentOffers>,

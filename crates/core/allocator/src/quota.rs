@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Quota and consumption of one role. Amounts are indexed by resource kind.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct RoleQuota {
     pub(crate) quota: Quota,
     guarantees: Vec<Amount>,
@@ -32,7 +32,7 @@ pub(crate) struct RoleQuota {
     clients: BitSet,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Quotas {
     by_role: Index<Role, QuotaIx>,
     slots: Slab<QuotaIx, RoleQuota>,

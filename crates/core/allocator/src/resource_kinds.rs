@@ -49,7 +49,7 @@ impl FreeResources {
 ///
 /// Sums wrap on overflow. Therefore every added amount can be subtracted exactly, even if an agent reports
 /// huge values.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ResourceKinds {
     names: Vec<Arc<str>>,
     excluded: Vec<bool>,

@@ -50,7 +50,7 @@ impl Default for WeightAndPriority {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Node {
     kind: Kind,
     /// Path of the role, `path/.`, or id of the framework. Breaks ties between equal ranks.
@@ -103,7 +103,7 @@ pub(crate) struct AgentRanking<'a> {
     pub(crate) random_bits: u64,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Tree {
     nodes: Slab<NodeIx, Node>,
     by_role: Index<Role, NodeIx>,

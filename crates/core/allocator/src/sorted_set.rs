@@ -9,7 +9,7 @@ const FEW_MAX: usize = 24;
 ///
 /// A `BTreeSet` allocates and frees memory each time its only member is replaced. In a role with one
 /// framework this happens with every offer. A short list avoids it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct SortedSet<T> {
     /// Sorted members. Empty while the members are in `many`.
     few: Vec<T>,

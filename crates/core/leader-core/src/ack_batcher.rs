@@ -18,7 +18,7 @@ pub(crate) const FLUSH_AT: usize = 256;
 pub(crate) type StoredAck = (FrameworkId, TaskId, LaunchId, UpdateUuid);
 
 /// Reports that are not yet proposed: at most [`FLUSH_AT`], plus those of one message.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct AckBatcher {
     delivered: BTreeMap<FrameworkId, (Epoch, OutboxPosition)>,
     forgotten: BTreeMap<AgentId, AgentForgot>,

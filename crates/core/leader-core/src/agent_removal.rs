@@ -29,7 +29,7 @@ const RECORD_TIME_EVERY: Millis = Millis::from_secs(5);
 const RECHECK_AFTER: Millis = Millis(1000);
 
 /// Disconnected agents, and those among them that are due for removal.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct RemovalLimiter {
     /// Detached agents, with the epoch of the detachment for which a timer is set, and the first time of that
     /// timer.

@@ -24,6 +24,7 @@ use crate::{
 };
 
 /// The allocator, with a record of the operator settings that were applied to it.
+#[derive(Clone, Debug)]
 pub(crate) struct AllocatorIndex {
     /// The allocator of regular roles.
     pub(crate) allocator: Allocator,
@@ -38,7 +39,7 @@ pub(crate) struct AllocatorIndex {
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
-#[derive(Default)]
+#[derive(Clone, Debug, Default)]
 struct AppliedSettings {
     /// Name of the policy; `None` before the first update.
     policy: Option<String>,

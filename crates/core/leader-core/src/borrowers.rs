@@ -16,6 +16,7 @@ use mesarch_types::{AgentId, AgentView, FrameworkId, FrameworkView, Millis, Role
 const USE_CHECK_INTERVAL: Millis = Millis::from_secs(60);
 
 /// The allocator of preemptible roles. Its owner records their holdings, offers and filters.
+#[derive(Clone, Debug)]
 pub(crate) struct Borrowers {
     pub(crate) allocator: Allocator,
     /// The holder of all regular use. No framework has an empty id, and `*` has no child roles.

@@ -12,7 +12,7 @@ use mesarch_types::{Epoch, FrameworkId, Millis};
 use crate::{step_context::StepContext, timers::Timer};
 
 /// Event streams at this leader, and disconnected frameworks.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Frameworks {
     streams: BTreeMap<FrameworkId, Epoch>,
     /// Frameworks that had a stream in this term. Their own failover timeout applies; others also get the

@@ -62,7 +62,7 @@ fn may_need_new_agent(stack: &Stack) -> bool {
 
 /// Proposes the waits that have changed. One command is in flight at a time, so that no old record can
 /// overtake a new one.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct WaitRecorder {
     in_flight: Vec<FrameworkId>,
     /// The end of the pause after a lost command.

@@ -21,7 +21,7 @@ const PLAN_ITEMS_MAX: usize = 256;
 const PAUSE_REFUSED: Millis = Millis(1000);
 
 /// The plan in flight, and the earliest time for the next one.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct InversePlanner {
     /// The agent of each inverse offer in the plan in flight.
     in_flight: Option<Vec<AgentId>>,

@@ -35,12 +35,14 @@ const OPERATIONS_REPEAT: Millis = Millis::from_secs(10);
 
 /// The leader's state machine for one term. It is dropped at the end of the term, and nothing in it must be
 /// saved.
+#[derive(Clone, Debug)]
 pub struct Leader {
     shared: SharedState,
     components: Components,
 }
 
 /// State shared by all components.
+#[derive(Clone, Debug)]
 struct SharedState {
     config: Config,
     now: Millis,
@@ -49,6 +51,7 @@ struct SharedState {
     counters: Counters,
 }
 
+#[derive(Clone, Debug)]
 pub(crate) struct Components {
     /// Log index of the initial state. Changes up to this entry are already in the allocator's index.
     initial_index: u64,

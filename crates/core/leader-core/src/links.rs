@@ -39,7 +39,7 @@ use crate::{
 const RECHECK_AFTER: Millis = Millis(100);
 
 /// An open link.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Session {
     /// `None` while a new agent waits for its id.
     agent: Option<AgentId>,
@@ -65,7 +65,7 @@ impl Peer {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Phase {
     /// An older link claims the same agent from another process. The leader has sent a ping to that process.
     Challenging { older: Link, hello: LinkHandshake },
@@ -94,7 +94,7 @@ struct LostAgent {
 }
 
 /// All open links. Each agent has at most one, apart from links that wait for a challenge.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Links {
     sessions: BTreeMap<Link, Session>,
     by_agent: BTreeMap<AgentId, Link>,

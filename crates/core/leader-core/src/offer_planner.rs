@@ -33,7 +33,7 @@ const PAUSE_REFUSED: Millis = Millis(10);
 const PAUSE_REFUSED_MAX: Millis = Millis(1000);
 
 /// The plan in flight, and the earliest time for the next one.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Planner {
     flight: Option<InFlightPlan>,
     /// Index of the last applied entry.
@@ -51,7 +51,7 @@ pub struct PlanInFlight {
     pub offers: usize,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct InFlightPlan {
     plan: PlanInFlight,
     /// Unanswered commands, with the agents of their offers.

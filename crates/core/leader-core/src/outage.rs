@@ -21,7 +21,7 @@ const FIRST_CONTACT_WAIT: Millis = Millis::from_secs(15);
 const RENEWED_CONTACT_WAIT: Millis = Millis::from_secs(30);
 
 /// The newest period in which this leader has received answers from any agents without a break.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Contact {
     first_answer: Millis,
     last_answer: Millis,

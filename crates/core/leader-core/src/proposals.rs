@@ -35,7 +35,7 @@ pub(crate) enum ProposalKind {
     Waits,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct TrackedProposal {
     purpose: ProposalKind,
     /// Kept only if a lost proposal must be repeated.
@@ -43,7 +43,7 @@ struct TrackedProposal {
 }
 
 /// Tracks open proposals and pending outputs.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ProposalTracker {
     last: u64,
     open: BTreeMap<ProposalId, TrackedProposal>,

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// An agent that has not been heard lately.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Suspect {
     /// The agent's last link. An attachment with another one ends the suspicion.
     link: Link,
@@ -61,7 +61,7 @@ impl Suspect {
 }
 
 /// Tracks the suspects, and keeps the state in line with them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct SilenceDetector {
     suspects: BTreeMap<AgentId, Suspect>,
     contact: Contact,

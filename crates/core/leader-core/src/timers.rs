@@ -61,7 +61,7 @@ impl Timer {
 }
 
 /// The timer queue, with at most one entry per subject.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Timers {
     queue: BTreeMap<(Millis, u64), Timer>,
     /// The queue key of each subject's entry.

@@ -13,6 +13,7 @@
 //! | safety | `invariants/` | What must never happen? |
 //! | liveness | `promises/` | What must happen in time? |
 //! | coverage | `coverage.rs` | Which situations have occurred? |
+//! | all orders | `search/` | Does one task survive every order of its events? |
 //! | job logs | `replay/` | How long would the jobs of a real cluster wait? |
 //!
 //! Invariants:
@@ -49,6 +50,7 @@ mod rng;
 mod run;
 mod scenario;
 mod scheduler;
+pub mod search;
 mod stacks;
 mod world;
 

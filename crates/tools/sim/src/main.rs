@@ -27,7 +27,10 @@ use std::{
 };
 
 use clap::{Parser, Subcommand, value_parser};
-use mesarch_sim::{Coverage, Options, Report, SET_ASIDE, Scenario, run};
+use mesarch_sim::{
+    Coverage, Options, Report, SET_ASIDE, Scenario, run,
+    search::{Bounds, Exploration, search},
+};
 
 /// Interval between two progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -73,7 +76,7 @@ struct Arguments {
     shrink_seconds: u64,
     /// Inject a known bug, to test that a check detects it.
     #[cfg(feature = "faults")]
-    #[arg(long = "fault", value_name = "NAME", value_parser = fault)]
+    #[arg(long = "fault", global = true, value_name = "NAME", value_parser = fault)]
     faults: Vec<mesarch_fault_injection::Fault>,
 }
 
@@ -81,6 +84,18 @@ struct Arguments {
 enum Command {
     /// Replays a job log in the Standard Workload Format, and compares the waits with FCFS and EASY.
     Replay(replay_command::Arguments),
+    /// Tries every order of the launch, kill, updates and acknowledgements of one task.
+    Search {
+        /// Number of deaths of the leader in one run.
+        #[arg(long, default_value_t = 1)]
+        failovers: u8,
+        /// Number of crashes of the agent in one run.
+        #[arg(long, default_value_t = 0)]
+        agent_restarts: u8,
+        /// Let the executor and the scheduler react without delay. Without this, two failures need too long.
+        #[arg(long)]
+        prompt_clients: bool,
+    },
 }
 
 #[cfg(feature = "faults")]
@@ -131,8 +146,12 @@ fn main() -> ExitCode {
         mesarch_fault_injection::switch_on(*fault);
     }
 
-    if let Some(Command::Replay(replay)) = &arguments.command {
-        return replay_command::run(replay);
+    match &arguments.command {
+        Some(Command::Replay(replay)) => return replay_command::run(replay),
+        &Some(Command::Search { failovers, agent_restarts, prompt_clients }) => {
+            return run_search(Bounds { failovers, agent_restarts, has_prompt_clients: prompt_clients });
+        }
+        None => {}
     }
 
     let has_passed = match (&arguments.scenario, arguments.seed) {
@@ -147,6 +166,19 @@ fn main() -> ExitCode {
         (None, None) => run_campaign(&arguments),
     };
     if has_passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run_search(bounds: Bounds) -> ExitCode {
+    let began = Instant::now();
+    let Exploration { states, steps, states_at_rest, violation } = search(bounds);
+    let seconds = began.elapsed().as_secs();
+    println!(
+        "{bounds:?}: {states} states, {states_at_rest} of them at rest, and {steps} steps in {seconds} s"
+    );
+
+    let Some(violation) = violation else { return ExitCode::SUCCESS };
+    println!("FAILED: {violation}");
+    ExitCode::FAILURE
 }
 
 fn read_scenario(path: &PathBuf) -> Result<Scenario, Box<dyn std::error::Error>> {

@@ -20,7 +20,7 @@ type Compiled = Option<Arc<CompiledPattern>>;
 /// A full cache drops only the patterns that were not used for some time, and accepts no new ones while there
 /// are none. The allocator uses all patterns in turn. If new patterns replaced the least recently used ones,
 /// each pattern would be dropped shortly before its next use.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct PatternCache {
     bytes_max: usize,
     entries: BTreeMap<BoundedRegex, Entry>,
@@ -29,7 +29,7 @@ pub struct PatternCache {
     lookups: usize,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Entry {
     compiled: Compiled,
     bytes: usize,

@@ -11,7 +11,7 @@ use mesarch_state::{State, model::Agent};
 use mesarch_types::AgentId;
 
 /// The newest agent at each host name and port. Empty until an agent registers in this term.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Addresses(BTreeMap<(Arc<str>, u16), AgentId>);
 
 impl Addresses {

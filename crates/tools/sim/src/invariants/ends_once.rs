@@ -33,7 +33,7 @@ enum Phase {
     Ended,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct TerminalUpdates {
     /// The phase of the newest launch of each task id. Older launches must not cause any update.
     phases: BTreeMap<(FrameworkId, TaskId), Phase>,

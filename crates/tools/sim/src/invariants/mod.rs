@@ -30,8 +30,10 @@ use mesarch_types::{CommandStamp, FrameworkId, TaskId, TaskState, UpdateUuid};
 pub(crate) use at_rest::check as check_at_rest;
 pub(crate) use capacity_kept::check as check_capacity;
 pub(crate) use data_kept::{ONE_WRITER_AFTER_REMOVAL, check_slot_has_one_writer};
+pub(crate) use ends_once::TerminalUpdates;
 pub(crate) use gangs_whole::check as check_gangs;
 pub(crate) use replicas_agree::check as check_replicas;
+pub(crate) use updates_in_order::Updates;
 
 use self::consent_given::Consents;
 use crate::{SET_ASIDE, host::Host, stacks::has_services};
@@ -68,7 +70,11 @@ impl Violation {
     }
 }
 
-fn require(holds: bool, invariant: &'static str, subject: impl std::fmt::Debug) -> Result<(), Violation> {
+pub(crate) fn require(
+    holds: bool,
+    invariant: &'static str,
+    subject: impl std::fmt::Debug,
+) -> Result<(), Violation> {
     if holds { Ok(()) } else { Err(Violation::new(invariant, format!("{subject:?}"))) }
 }
 
@@ -86,8 +92,8 @@ pub(crate) struct Watch {
     places: places_kept::Places,
     runs: runs_once::Runs,
     ends: terminal_final::Ends,
-    terminal_updates: ends_once::TerminalUpdates,
-    updates: updates_in_order::Updates,
+    terminal_updates: TerminalUpdates,
+    updates: Updates,
 
     enforced: Option<&'static str>,
     /// The first violation of each promise that is set aside.

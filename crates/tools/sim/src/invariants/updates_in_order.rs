@@ -9,7 +9,7 @@ use mesarch_types::{FrameworkId, LaunchId, TaskId, TaskKey, TaskState, UpdateUui
 
 use super::Violation;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Updates {
     /// Number of stored updates per launch.
     stored: BTreeMap<TaskKey, usize>,

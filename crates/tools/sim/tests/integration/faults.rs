@@ -11,18 +11,18 @@ fn assert_detected(fault: Fault, check: &str) {
 }
 
 fn assert_all_detected(seeds: u32, fault: Fault, checks: &[&str]) {
-    assert_run_fails(["--seeds", &seeds.to_string()], fault, checks);
+    assert_run_fails(&["--no-shrink", "--seeds", &seeds.to_string()], fault, checks);
 }
 
 /// Uses a scenario in `tests/findings`, for a bug that few seeds reveal.
 fn assert_detected_in(scenario: &str, fault: Fault, check: &str) {
     let path = format!("{}/tests/findings/{scenario}.ron", env!("CARGO_MANIFEST_DIR"));
-    assert_run_fails(["--scenario", &path], fault, &[check]);
+    assert_run_fails(&["--no-shrink", "--scenario", &path], fault, &[check]);
 }
 
-fn assert_run_fails(input: [&str; 2], fault: Fault, checks: &[&str]) {
+fn assert_run_fails(arguments: &[&str], fault: Fault, checks: &[&str]) {
     let mut simulator = Command::new(env!("CARGO_BIN_EXE_mesarch-sim"));
-    simulator.args(input).args(["--no-shrink", "--fault", fault.name()]);
+    simulator.args(arguments).args(["--fault", fault.name()]);
     let output = simulator.output().expect("the simulator starts");
 
     let report = String::from_utf8_lossy(&output.stdout);
@@ -140,4 +140,15 @@ fn too_little_and_too_much_backfill_are_detected() {
     let scenario = "held_room_is_idle_beside_short_job";
     assert_detected_in(scenario, Fault::NoBackfill, "a job whose time limit ends before");
     assert_detected_in(scenario, Fault::BackfillAnyLimit, "the time limit of a backfilled task ends");
+}
+
+#[test]
+fn the_search_finds_the_bugs_of_launches_and_updates() {
+    for (fault, check) in [
+        (Fault::DuplicateLaunch, "a launch runs at most once"),
+        (Fault::OpenWorkForgotten, "a killed task ends"),
+        (Fault::UpdateAcknowledgedEarly, "the end of a task is reported"),
+    ] {
+        assert_run_fails(&["search", "--prompt-clients"], fault, &[check]);
+    }
 }

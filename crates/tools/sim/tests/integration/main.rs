@@ -3,5 +3,6 @@
 #[cfg(feature = "faults")]
 mod faults;
 mod findings;
+mod search;
 mod seeds;
 mod sharing;
