@@ -2,8 +2,9 @@
 //!
 //! That happens if the disks of a majority return to an older state. The masters would then replace the work
 //! on the agents by their outdated idea of it, and use ids a second time. Each agent therefore reports the
-//! newest entry that it has obeyed. If the history lacks this entry, the leader refuses the agent, and records
-//! a silence with [`Excuse::LostHistory`]. That record commits only at a leader that a quorum still follows.
+//! newest entry that it has obeyed. If the history lacks this entry, the leader refuses the agent, and
+//! records a silence with [`Excuse::LostHistory`]. That record commits only at a leader that a quorum still
+//! follows.
 //!
 //! The way on is a restore. It takes the reports of the agents for true, and continues with unused ids.
 

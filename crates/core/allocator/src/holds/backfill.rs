@@ -5,8 +5,8 @@
 //!
 //! The stages that go from agent to agent see all holds. They know nothing of the quota that a rollout owns,
 //! and may offer the rest of a quota on one agent before they reach the only agent of a service. This stage
-//! therefore plans its own offers, each of one agent or for one gang. It leaves an agent alone if a client that
-//! is earlier in the order wants what the holds have left there.
+//! therefore plans its own offers, each of one agent or for one gang. It leaves an agent alone if a client
+//! that is earlier in the order wants what the holds have left there.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{Demand, DemandKind, Millis, Resources};
