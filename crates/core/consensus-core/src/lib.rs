@@ -1,5 +1,6 @@
-//! The decisions that masters make beside Raft. Real masters and the simulator run the same code.
+//! The decisions that masters make beside Raft. Real masters and the simulations run the same code.
 //!
+//! - [`election`]: decides when a master votes, and when it runs for election
 //! - [`handover`]: decides when a sick leader gives up its leadership
 //! - [`reachability`]: decides how many voters may fail, and finds the blocked paths between them
 //! - [`replication_progress`]: decides which members keep up with the leader's log
@@ -14,6 +15,7 @@
 //! - Nothing here knows what the state or a command means.
 
 pub mod digest_comparison;
+pub mod election;
 pub mod election_cause;
 pub mod handover;
 pub mod lost_entries;

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::address_check::differs;
-use crate::election::Election;
+use crate::election::{Election, monotonic_now};
 use crate::leadership::RaftLeadership;
 use crate::membership_health::{
     Health, HealthTracker, MembershipRefusal, is_loopback, may_add, may_promote, may_remove, may_replace,
@@ -171,7 +171,7 @@ impl RaftControl {
     /// Returns true if no quorum has answered this leader for so long that another node leads by now,
     /// provided that a quorum exists.
     pub(crate) fn is_abandoned(&self) -> bool {
-        let silence = self.election.borrow().quorum_silence(Instant::now());
+        let silence = self.election.borrow().quorum_silence(monotonic_now());
         silence.is_some_and(|silence| silence > abandoned_after(self.election_max))
     }
 
@@ -183,7 +183,7 @@ impl RaftControl {
             if !leadership.is_self {
                 return ReadError::NotLeader { leader: leadership.leader.map(|(node, _)| node) };
             }
-            if !self.election.borrow().has_quorum(Instant::now()) {
+            if !self.election.borrow().has_quorum(monotonic_now()) {
                 return ReadError::NoQuorum;
             }
         }
@@ -336,7 +336,7 @@ impl RaftControl {
         status.quorum_silent_ms = status.quorum_silent_ms.and(self.acknowledged().map(silent));
         for (node, replication) in &mut status.replication {
             replication.snapshot = self.dialer.transfers.progress(*node);
-            let answer = self.election.borrow().responsive(node.0, Instant::now());
+            let answer = self.election.borrow().responsive(node.0, monotonic_now());
             let working = answer.filter(|answer| answer.vitals.delay <= DELAY_MAX);
             replication.round_ms =
                 working.map_or(0, |answer| (answer.round_trip + answer.vitals.delay).as_millis() as u64);

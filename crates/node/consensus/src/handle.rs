@@ -8,15 +8,16 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use mesarch_consensus_core::election::Annotations;
 use mesarch_consensus_core::election_cause::ElectionCause;
 use mesarch_consensus_core::reachability::BlockedPath;
 use mesarch_storage::{Fatal, NodeInfo, SnapshotFile};
 use mesarch_types::{ClusterId, NodeId};
 use tokio::sync::{oneshot, watch};
-use tokio::time::Instant;
 
 use crate::control::{MembershipError, RaftControl, ReadError, SnapshotError};
 use crate::election::handover::TransferError;
+use crate::election::monotonic_now;
 use crate::erased::Proposals;
 use crate::leadership::RaftLeadership;
 use crate::membership_health::Health;
@@ -25,7 +26,7 @@ use crate::network::staleness::StalenessTracker;
 use crate::proposal_queue::Queued;
 use crate::proposer::COMMAND_BYTES_MAX;
 use crate::resource_guard::{ReserveUse, ResourceExhausted};
-use crate::status::{Annotations, Members, Status};
+use crate::status::{Members, Status};
 
 /// Maximum time that a proposal waits for a free slot in the queue.
 pub(crate) const QUEUE_WAIT: Duration = Duration::from_secs(1);
@@ -288,26 +289,32 @@ impl<O: Send + 'static> Handle<O> {
 
     /// Returns the time since a leader last worked; `None` if no member that has answered knows of one.
     pub fn leaderless(&self) -> Option<Duration> {
-        self.shared.control.election.borrow().leaderless(Instant::now())
+        self.shared.control.election.borrow().leaderless(monotonic_now())
     }
 
     /// Restores the value of [`leaderless`](Self::leaderless) after a restart.
     pub fn restore_leaderless(&self, age: Duration) {
-        self.shared.control.election.send_modify(|state| state.record_leader_work(age, Instant::now()));
+        self.shared.control.election.send_modify(|state| state.record_leader_work(age, monotonic_now()));
     }
 
     /// Records that this node serves clients as the leader at this moment.
     pub fn record_serving(&self) {
         // No task waits for this change.
         self.shared.control.election.send_if_modified(|state| {
-            state.record_serving(Instant::now());
+            state.record_serving(monotonic_now());
             false
         });
     }
 
     /// Returns the time since another member answered a heartbeat; `None` if it never answered this process.
     pub fn silence_of(&self, node: NodeId) -> Option<Duration> {
-        self.shared.control.election.borrow().peers.answer(node.0).map(|answer| answer.at.elapsed())
+        self.shared
+            .control
+            .election
+            .borrow()
+            .peers
+            .answer(node.0)
+            .map(|answer| monotonic_now().duration_since(answer.at))
     }
 
     /// Returns the index of the last entry applied on this node; 0 before the first entry.

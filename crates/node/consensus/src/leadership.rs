@@ -1,6 +1,7 @@
 //! Publishes the current leader and the members of the cluster, derived from Raft's metrics and from
 //! heartbeats.
 
+use mesarch_consensus_core::election::{ElectionState, RaftView};
 use mesarch_storage::types::StoredMembership;
 use mesarch_storage::{Fatal, NodeInfo, Types};
 use mesarch_telemetry::names;
@@ -9,11 +10,9 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::election::Election;
-use crate::election::state::{ElectionState, RaftView};
+use crate::election::{Election, monotonic_now};
 use crate::status::Members;
 
 /// The current term and its leader.
@@ -57,7 +56,7 @@ pub(crate) async fn follow(
             now.leader = None;
         }
         if *election.borrow().raft() != view {
-            election.send_modify(|state| state.observe(view, Instant::now()));
+            election.send_modify(|state| state.observe(view, monotonic_now()));
         }
         members.send_if_modified(|known| {
             let news = *known != belong;

@@ -65,6 +65,7 @@ pub use handle::{Handle, ProposalError, ProposeError, ProposeOptions, Ticket};
 pub use leadership::RaftLeadership;
 pub use machine::{Corrupt, EntryContext, LogPosition, Machine, Stamp};
 pub use membership_health::{Health, MembershipRefusal};
+pub use mesarch_consensus_core::election::{Annotations, Timing};
 pub use mesarch_storage::{
     DataDir, DataDirError, DiskError, ListenAddresses, NodeInfo, SECURITY_FOLDER, SnapshotFile,
     belongs_to_cluster, stored_node,
@@ -72,8 +73,8 @@ pub use mesarch_storage::{
 pub use mesarch_types::{ClusterId, NodeId};
 pub use network::transport::Transport;
 pub use node::{RunningNode, StopError};
-pub use options::{Compaction, Options, OptionsError, Reserve, Timing};
+pub use options::{Compaction, Options, OptionsError, Reserve};
 pub use proposer::{COMMAND_BYTES_MAX, PACKED_BYTES_MAX};
 pub use resource_guard::{ReserveUse, Resource, ResourceExhausted};
 pub use start::{Clock, Consensus, Deps, Disk, Route, StartError};
-pub use status::{Annotations, Members, Replication, Role, SnapshotProgress, Status};
+pub use status::{Members, Replication, Role, SnapshotProgress, Status};

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesarch_consensus_core::election::Timing;
 use mesarch_consensus_core::reachability::{BlockedPath, failures_tolerated};
 use mesarch_consensus_core::replication_progress::{LogGrowth, MemberProgress};
 use mesarch_storage::NodeInfo;
@@ -21,7 +22,6 @@ use crate::backpressure::ApplyLagThrottle;
 use crate::control::RaftControl;
 use crate::erased::DynProposals;
 use crate::metrics;
-use crate::options::Timing;
 use crate::status::{Members, Role, SnapshotProgress, Status};
 
 /// Minimum time without a response after which a member counts as unhealthy. Four heartbeat intervals apply

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::time::Duration;
 
+use mesarch_consensus_core::election::Timing;
 use mesarch_storage::NodeInfo;
 use mesarch_types::NodeId;
 use mesarch_types::address::is_host_port;
@@ -79,27 +79,6 @@ impl Options {
             }
             _ => Ok(()),
         }
-    }
-}
-
-/// Heartbeat interval and election timeouts on a fast network. Measured round trips and syncs extend the
-/// timeouts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// Interval between two heartbeats.
-    pub heartbeat: Duration,
-    /// Minimum time between the moment at which the leader counts as silent and an election. Each election
-    /// uses a random time between the minimum and the maximum.
-    pub election_min: Duration,
-    /// Time without a heartbeat after which the leader counts as silent. Until then, this node refuses all
-    /// candidates. Also the maximum time from then until an election.
-    pub election_max: Duration,
-}
-
-impl Default for Timing {
-    fn default() -> Self {
-        let ms = Duration::from_millis;
-        Self { heartbeat: ms(100), election_min: ms(300), election_max: ms(500) }
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::backpressure::{ApplyLagThrottle, pause};
-use crate::election::Election;
+use crate::election::{Election, monotonic_now};
 use crate::envelope::Envelope;
 use crate::erased::{DynProposals, Packed};
 use crate::leadership::RaftLeadership;
@@ -212,7 +212,7 @@ impl Proposer {
 
     /// Sends an entry to Raft. Raft appends entries in the order of these calls.
     async fn send(&mut self, entry: InFlightEntry) {
-        if !self.refused.is_empty() || !self.deps.election.borrow().accepts_entries(Instant::now()) {
+        if !self.refused.is_empty() || !self.deps.election.borrow().accepts_entries(monotonic_now()) {
             return self.finish_append(entry, AppendResult::Refused);
         }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt};
+use mesarch_consensus_core::election::{ELECTION_TIME_MAX, ElectionState};
 use mesarch_storage::{
     DataDir, DataDirError, DiskError, Fatal, Log, LogBackend, NodeInfo, RemovalMarker, SledLog,
     SnapshotStore, unique_bytes,
@@ -21,11 +22,10 @@ use crate::blocking::run_blocking;
 use crate::compaction::compact;
 use crate::control::{RaftControl, abandoned_after};
 use crate::disk_exchange::complete_disk_ids;
-use crate::election::Election;
 use crate::election::campaign::Campaign;
 use crate::election::handover::{CountAgents, Supervisor};
 use crate::election::heartbeats::Heartbeats;
-use crate::election::state::{ELECTION_TIME_MAX, ElectionState};
+use crate::election::{Election, monotonic_now};
 use crate::envelope::Origin;
 use crate::erased::{DynMachine, DynProposals, Proposals, Replicated};
 use crate::first_start::{FirstStart, finish, restore_first_entry};
@@ -284,7 +284,7 @@ impl Node {
         let client = options.advertise.client.clone();
         let staleness = StalenessTracker::new(applied.clone());
         let vote = stored.log.vote().map(|vote| (vote.leader_id.term, vote.leader_id.voted_for));
-        let now = tokio::time::Instant::now();
+        let now = monotonic_now();
         let election =
             Election::new(ElectionState::new(node, options.timing, options.crash_detector, vote, now));
         Ok(Self {

@@ -1,7 +1,6 @@
 //! Status of a node, for operators.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use mesarch_storage::{NodeInfo, Types};
 use mesarch_types::{ClusterId, NodeId};
@@ -37,17 +36,6 @@ impl Members {
         let (voters, learners) = named.partition(|(id, _)| voters.contains(&id.0));
         Self { voters, learners }
     }
-}
-
-/// Facts for operators that a node sends in its heartbeats. No decision of consensus depends on them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Annotations {
-    /// The fault domain, as `region/zone`.
-    pub domain: Option<Arc<str>>,
-    /// The invariant that the node's state violated at its last check.
-    pub violated_invariant: Option<Arc<str>>,
-    /// Index of the node's last committed entry, if the cluster has lost entries that the node has.
-    pub kept_history: Option<u64>,
 }
 
 /// The Raft role of a node.

@@ -1,10 +1,11 @@
-//! Runs for election when the [rules](super::state) say so.
+//! Runs for election when the [rules](mesarch_consensus_core::election) say so.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mesarch_consensus_core::election::is_quorum;
 use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::types::vote;
 use mesarch_storage::{Log, Types};
@@ -14,10 +15,9 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::VoteRequest;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{timeout, timeout_at};
 
-use super::peers::is_quorum;
-use super::{Election, update};
+use super::{Election, instant_of, monotonic_now, update};
 use crate::network::client::Dialer;
 use crate::state_machine::Raft;
 
@@ -57,7 +57,7 @@ impl Campaign {
         self.raft.with_raft_state(|_| ()).await?;
 
         // A leader may have appeared during these waits.
-        let now = Instant::now();
+        let now = monotonic_now();
         if self.election.borrow().campaign_at(now).is_none_or(|at| at > now) {
             return Ok(());
         }
@@ -72,7 +72,7 @@ impl Campaign {
         } else {
             false
         };
-        if !update(&self.election, |state| state.end_pre_vote(is_won, Instant::now())) {
+        if !update(&self.election, |state| state.end_pre_vote(is_won, monotonic_now())) {
             return Ok(());
         }
 
@@ -83,13 +83,13 @@ impl Campaign {
     async fn wait_until_due(&self) {
         let mut election = self.election.subscribe();
         loop {
-            let now = Instant::now();
+            let now = monotonic_now();
             let due = election.borrow_and_update().campaign_at(now);
             // The channel stays open, because `self` holds a sender.
             match due {
                 Some(at) if at <= now => return,
                 Some(at) => {
-                    let _ = timeout_at(at, election.changed()).await;
+                    let _ = timeout_at(instant_of(at), election.changed()).await;
                 }
                 None => {
                     let _ = election.changed().await;
@@ -126,7 +126,7 @@ impl Campaign {
     fn report(&self) {
         let state = self.election.borrow();
         let term = state.raft().term + 1;
-        let round = state.round(Instant::now());
+        let round = state.round(monotonic_now());
         let has_leader_crashed = state.crashed_term().is_some();
         drop(state);
 

@@ -16,7 +16,7 @@ use mesarch_types::backoff::doubled;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, sleep};
 
-use super::Election;
+use super::{Election, monotonic_now};
 use crate::network::link::Link;
 use crate::network::tcp::TcpStream;
 
@@ -37,7 +37,11 @@ pub(super) async fn watch(election: &Election, node: u64, link: &Link) {
         let is_refused =
             connected.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
         election.send_modify(|state| {
-            if is_refused { state.peers.refused(node, Instant::now()) } else { state.peers.not_refused(node) }
+            if is_refused {
+                state.peers.refused(node, monotonic_now())
+            } else {
+                state.peers.not_refused(node)
+            }
         });
         let Ok(stream) = connected else {
             sleep(PAUSE).await;

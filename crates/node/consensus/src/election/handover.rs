@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, OptionFuture};
+use mesarch_consensus_core::election::{Handover, MonotonicTime};
 use mesarch_consensus_core::handover::{
     AgentContacts, DELAY_MAX, HandoverDecision, HandoverRule, LeaderView, Trouble, Vitals,
 };
@@ -24,10 +25,9 @@ use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::state::Handover;
-use super::{Election, aligned_ticks};
+use super::{Election, aligned_ticks, monotonic_now};
 use crate::control::RaftControl;
 use crate::membership_health::may_take_over;
 use crate::network::APPEND_RATE;
@@ -108,7 +108,7 @@ impl RaftControl {
         let _one_at_a_time = self.transferring.lock().await;
         let _resume = ResumeOnDrop { election: &self.election, term };
 
-        let round = self.election.borrow().round(Instant::now()).min(ROUND_MAX);
+        let round = self.election.borrow().round(monotonic_now()).min(ROUND_MAX);
         let mut election = self.election.subscribe();
         let mut metrics = self.raft.metrics();
         let mut ended = BTreeSet::new();
@@ -161,7 +161,7 @@ impl RaftControl {
     /// Returns the vitals of this node and of the members that it hears.
     pub(crate) fn vitals(&self) -> BTreeMap<NodeId, Vitals> {
         let members = self.members();
-        let now = Instant::now();
+        let now = monotonic_now();
         let state = self.election.borrow();
         members.all().filter_map(|(node, _)| Some((*node, state.report_of(node.0, now)?.vitals))).collect()
     }
@@ -169,7 +169,7 @@ impl RaftControl {
     /// Returns the blocked paths between the voters, as far as this node hears of them.
     pub(crate) fn blocked_paths(&self) -> Vec<BlockedPath> {
         let voters = self.members().voters;
-        let now = Instant::now();
+        let now = monotonic_now();
         let state = self.election.borrow();
         let reports = voters.keys().filter_map(|node| Some((*node, state.report_of(node.0, now)?.unreached)));
         let mut paths = reachability::blocked_paths(&reports.collect());
@@ -184,7 +184,7 @@ impl RaftControl {
         let mut voters: Vec<_> = {
             let state = self.election.borrow();
             state
-                .responsive_voters(Instant::now())
+                .responsive_voters(monotonic_now())
                 .map(|(node, answer)| (NodeId(node), answer.vitals))
                 .collect()
         };
@@ -223,12 +223,12 @@ impl Supervisor {
 
     /// Lets the leader send an empty append after each heartbeat interval, for the commit index and the
     /// staleness. `asked_at` has the time since which Raft has not responded.
-    async fn tick_raft(&self, asked_at: &Mutex<Option<Instant>>) {
+    async fn tick_raft(&self, asked_at: &Mutex<Option<MonotonicTime>>) {
         let RaftControl { raft, election, .. } = &*self.control;
         let mut ticks = aligned_ticks(election, self.heartbeat);
         loop {
             ticks.tick().await;
-            let now = Instant::now();
+            let now = monotonic_now();
             *asked_at.lock() = Some(now);
 
             // Without a quorum, appends would only make the state of followers look fresh. But they also tell
@@ -250,8 +250,8 @@ impl Supervisor {
         }
     }
 
-    async fn supervise(&self, asked_at: &Mutex<Option<Instant>>) {
-        let began = Instant::now();
+    async fn supervise(&self, asked_at: &Mutex<Option<MonotonicTime>>) {
+        let began = monotonic_now();
         let mut rule = HandoverRule::default();
         let mut timers: [StallTimer; 2] = Default::default();
         let mut transfer = None;
@@ -266,17 +266,18 @@ impl Supervisor {
                 Some(()) = OptionFuture::from(transfer.as_mut()) => transfer = None,
             }
 
-            let now = Instant::now();
+            let now = monotonic_now();
+            let uptime = now.duration_since(began);
             let raft_delay = asked_at.lock().map_or(Duration::ZERO, |at| now.duration_since(at));
             let quorum_delay = self.control.election.borrow().quorum_delay(now);
             let is_misplaced = self.control.election.borrow().is_misplaced;
             let vitals = Vitals {
                 delay: self.control.log.write_latency().max(raft_delay),
                 quorum_delay,
-                stall: self.stall(&mut timers, now - began).max(raft_delay),
+                stall: self.stall(&mut timers, uptime).max(raft_delay),
                 lacks_resources: self.full.borrow().is_some(),
                 agents: (self.count_agents)(),
-                is_on_probation: is_misplaced || rule.is_on_probation(now - began),
+                is_on_probation: is_misplaced || rule.is_on_probation(uptime),
                 is_misplaced,
             };
             self.control.election.send_modify(|state| state.vitals = vitals);
@@ -295,7 +296,7 @@ impl Supervisor {
             if transfer.is_some() || on(Fault::HandoverSkipped) {
                 continue;
             }
-            let decision = self.decide(&mut rule, now - began, vitals);
+            let decision = self.decide(&mut rule, uptime, vitals);
             match decision {
                 HandoverDecision::HandOver(trouble, to) => {
                     transfer = Some(self.hand_over(trouble, to).boxed())
@@ -330,7 +331,7 @@ impl Supervisor {
     fn decide(&self, rule: &mut HandoverRule, uptime: Duration, own: Vitals) -> HandoverDecision {
         let (term_age, round) = {
             let state = self.control.election.borrow();
-            let now = Instant::now();
+            let now = monotonic_now();
             (state.term_age(now), state.round(now))
         };
         let Some(term_age) = term_age else { return rule.decide(uptime, None) };

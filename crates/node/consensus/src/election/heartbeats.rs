@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures::future::{self, BoxFuture, FutureExt};
 use futures::{StreamExt, stream};
+use mesarch_consensus_core::election::{ElectionState, Heartbeat};
 use mesarch_storage::NodeInfo;
 use mesarch_telemetry::names;
 use mesarch_types::NodeId;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, Interval, sleep};
+use tokio::time::{Interval, sleep};
 
-use super::state::{ElectionState, Heartbeat};
-use super::{Election, aligned_ticks, crash_detector, record_heartbeat};
+use super::{Election, aligned_ticks, crash_detector, monotonic_now, record_heartbeat};
 use crate::network::client::{CallError, Dialer};
 use crate::status::Members;
 
@@ -70,7 +70,7 @@ impl Heartbeats {
     }
 
     async fn keep_stream(&self, node: NodeId, info: &NodeInfo) {
-        let began = Instant::now();
+        let began = monotonic_now();
         let mut warned_for = None;
         let failures = metrics::counter!(names::RAFT_PEER_FAILURES, "node" => node.to_string());
         loop {
@@ -78,7 +78,7 @@ impl Heartbeats {
             failures.increment(1);
 
             let answered = self.election.borrow().peers.answer(node.0).map_or(began, |answer| answer.at);
-            if answered.elapsed() > WARN_AFTER && warned_for != Some(answered) {
+            if monotonic_now().duration_since(answered) > WARN_AFTER && warned_for != Some(answered) {
                 warned_for = Some(answered);
                 tracing::warn!(%node, address = self.dialer.dialed(node, info), %error, "cannot reach a master");
             }
@@ -92,7 +92,7 @@ impl Heartbeats {
         // The channel holds the send times of the unanswered heartbeats. Answers arrive in the same order.
         let (sent, mut unanswered) = mpsc::channel(UNANSWERED_MAX);
         let heartbeats =
-            self.heartbeats().take_while(move |_| future::ready(sent.try_send(Instant::now()).is_ok()));
+            self.heartbeats().take_while(move |_| future::ready(sent.try_send(monotonic_now()).is_ok()));
         let mut answers = std::pin::pin!(self.dialer.peer(node, info).heartbeats(heartbeats).await?);
 
         let round_trip = metrics::histogram!(names::RAFT_PEER_ROUND_TRIP_SECONDS, "node" => node.to_string());
@@ -100,8 +100,8 @@ impl Heartbeats {
             loop {
                 let answer = answers.next().await.ok_or(CallError::Ended)??;
                 let sent = unanswered.try_recv().map_err(|_| CallError::Ended)?;
-                round_trip.record(sent.elapsed());
-                let now = Instant::now();
+                let now = monotonic_now();
+                round_trip.record(now.duration_since(sent));
                 record_heartbeat(&self.election, now, |state| {
                     state.peers.answered(node.0, &answer, sent, now);
                     if let Some(age) = answer.leaderless {
@@ -121,7 +121,7 @@ impl Heartbeats {
     /// it carries large packets. Heartbeats are too small to show that, and only a leader sends entries.
     async fn probe(&self, node: NodeId, info: &NodeInfo) -> Infallible {
         loop {
-            self.election.send_modify(|state| state.peers.probe_sent(node.0, Instant::now()));
+            self.election.send_modify(|state| state.peers.probe_sent(node.0, monotonic_now()));
             if self.dialer.probe_replication(node, info).await {
                 self.election.send_modify(|state| state.peers.probe_answered(node.0));
                 sleep(PROBE_PAUSE).await;
@@ -159,7 +159,7 @@ async fn next_heartbeat(mut schedule: HeartbeatSchedule) -> Option<(Heartbeat, H
             }
         };
 
-        let heartbeat = schedule.election.borrow_and_update().heartbeat(Instant::now());
+        let heartbeat = schedule.election.borrow_and_update().heartbeat(monotonic_now());
         if is_due || schedule.last.as_ref().is_none_or(|last| is_urgent(&heartbeat, last)) {
             schedule.last = Some(heartbeat.clone());
             return Some((heartbeat, schedule));

@@ -9,7 +9,6 @@ use mesarch_proto::raft::raft_server::{self, SERVICE_NAME};
 use mesarch_security::Fingerprint;
 use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
-use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as TowerService;
@@ -22,7 +21,7 @@ use super::peer_verifier::{PeerVerifier, Refusal, claimed_confirmation, claimed_
 use super::rollback_guard::RollbackGuard;
 use super::server::Service;
 use super::transport::Transport;
-use crate::election::Election;
+use crate::election::{Election, monotonic_now};
 use crate::state_machine::Raft;
 
 /// Path of the only call without a header. Its callers belong to no cluster yet.
@@ -70,7 +69,7 @@ impl KeyCheck {
         let is_member = self.raft.metrics().borrow_watched().membership_config.get_node(&from).is_some();
         // A node that catches up does not know its leader as a member yet. One without a leader may have
         // missed any addition.
-        if is_member || !self.election.borrow().has_other_leader(from, Instant::now()) {
+        if is_member || !self.election.borrow().has_other_leader(from, monotonic_now()) {
             return Ok(());
         }
         Err(Status::failed_precondition(Refusal::NotMember { node: from }.to_string()))

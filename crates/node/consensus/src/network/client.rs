@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
+use mesarch_consensus_core::election::Heartbeat;
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_client::RaftClient;
 use mesarch_storage::codec::entry_bytes;
@@ -41,7 +42,6 @@ use super::snapshot_transfers::{SnapshotTransfers, next_part};
 use super::transport::Transport;
 use super::{APPEND_DEADLINE, MESSAGE_BYTES_MAX, SNAPSHOT_STALL_MAX};
 use crate::backpressure::ApplyLagThrottle;
-use crate::election::state::Heartbeat;
 use crate::moves::Moves;
 use crate::removal_watcher::MembershipStatus;
 use crate::start::Route;

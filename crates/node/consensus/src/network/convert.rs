@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesarch_consensus_core::digest_comparison::{CHECKPOINTS_KEPT, Checkpoint};
+use mesarch_consensus_core::election::{Annotations, Claim, Heartbeat};
 use mesarch_consensus_core::handover::{AgentContacts, Trouble, Vitals};
 use mesarch_consensus_core::reachability::Blockage;
 use mesarch_proto::raft as pb;
@@ -16,9 +17,6 @@ use mesarch_types::NodeId;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteRequest, VoteResponse,
 };
-
-use crate::election::state::{Claim, Heartbeat};
-use crate::status::Annotations;
 
 /// Error for a message that a master of this version never sends.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

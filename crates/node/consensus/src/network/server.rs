@@ -16,7 +16,7 @@ use mesarch_types::NodeId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, VoteRequest, VoteResponse};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -36,7 +36,7 @@ use super::tcp::{AcceptedConnections, TcpStream};
 use super::transport::Transport;
 use super::{KEEPALIVE_DEADLINE, KEEPALIVE_INTERVAL, SNAPSHOT_DEADLINE, WINDOW_BYTES};
 use crate::blocking::run_blocking;
-use crate::election::{Election, record_heartbeat, update};
+use crate::election::{Election, monotonic_now, record_heartbeat, update};
 use crate::removal_watcher::{MembershipStatus, membership_status_of};
 use crate::state_digest::DigestExchange;
 use crate::state_machine::{Raft, Snapshot};
@@ -146,7 +146,7 @@ impl RaftService for Service {
 
         let answers = request.into_inner().map(move |message| {
             let heartbeat = heartbeat_of(message?);
-            let now = Instant::now();
+            let now = monotonic_now();
             sender.check()?;
             check_term(&raft, &verifier, heartbeat.term)?;
             record_heartbeat(&election, now, |state| state.heard(sender.node, &heartbeat, now));
@@ -216,7 +216,7 @@ impl RaftService for Service {
 
         let term = vote.vote.leader_id.term;
         let is_admitted = update(&self.election, |state| {
-            state.admit_process(node, term, process) && state.admit_vote(term, Instant::now())
+            state.admit_process(node, term, process) && state.admit_vote(term, monotonic_now())
         });
         if !is_admitted {
             return Ok(self.vote_reply(false));
@@ -238,7 +238,7 @@ impl RaftService for Service {
         let ours = self.log.last();
 
         let is_granted =
-            update(&self.election, |state| state.grant_pre_vote(from, theirs, ours, Instant::now()));
+            update(&self.election, |state| state.grant_pre_vote(from, theirs, ours, monotonic_now()));
         Ok(self.vote_reply(is_granted))
     }
 
@@ -367,7 +367,7 @@ impl Service {
         self.check_term(&vote.vote)?;
 
         let mut election = self.election.subscribe();
-        drop(timeout(VOTE_WAIT, election.wait_for(|state| !state.has_leader(Instant::now()))).await);
+        drop(timeout(VOTE_WAIT, election.wait_for(|state| !state.has_leader(monotonic_now()))).await);
         Ok(vote)
     }
 

@@ -36,7 +36,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("state", &["fault-injection", "types", "proto"]),
     ("leader-core", &["fault-injection", "types", "allocator", "state"]),
     ("agent-core", &["fault-injection", "types"]),
-    ("consensus-core", &["types"]),
+    ("consensus-core", &["fault-injection", "types"]),
     ("telemetry", &[]),
     ("mesos-api", &["types", "proto"]),
     ("http-server", &["types", "proto", "security", "telemetry", "mesos-api"]),

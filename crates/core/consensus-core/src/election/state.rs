@@ -1,29 +1,19 @@
-//! The rules of elections on one node, without I/O. The current time is an argument.
-//!
-//! - A voter refuses all candidates for `election_max` after each heartbeat of a leader. It stops earlier if
-//!   this leader resigns, or if its process has ended.
-//! - A leader claims its leadership in heartbeats only while a quorum answers them.
-//! - Every election begins with a pre-vote, which changes no term. One node alone can therefore not depose a
-//!   leader.
-//! - An election that is under way gets the time that the network and the disks need. Each failed one doubles
-//!   the time.
+//! The election state of one node, and the rules for its roles as leader, voter and candidate.
 
 mod leaderless;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
-use mesarch_consensus_core::election_cause::ElectionCause;
-use mesarch_consensus_core::handover::{Trouble, Vitals};
-use mesarch_consensus_core::reachability::Unreached;
 use mesarch_fault_injection::{Fault, on};
-use mesarch_storage::types::LogId;
 use mesarch_types::NodeId;
-use tokio::time::Instant;
 
+use super::MonotonicTime;
 use super::peers::{Answer, Peers, Voters, is_quorum, lowest_of_quorum};
-use crate::options::Timing;
-use crate::status::Annotations;
+use crate::election_cause::ElectionCause;
+use crate::handover::{Trouble, Vitals};
+use crate::reachability::Unreached;
 
 /// Time between the candidacies of two followers of a crashed leader, in addition to one round trip.
 ///
@@ -46,19 +36,52 @@ const DOUBLINGS_MAX: u32 = 3;
 /// votes, each after the write that is already running.
 const ELECTION_ROUNDS: u32 = 4;
 /// Maximum time for an election.
-pub(crate) const ELECTION_TIME_MAX: Duration = Duration::from_secs(15);
+pub const ELECTION_TIME_MAX: Duration = Duration::from_secs(15);
 /// Minimum time without an answer after which a member does not count as responsive.
 const RESPONSIVE_MIN: Duration = Duration::from_secs(1);
 /// Minimum time without an answer after which this node reports a voter as unreached. A voter that is down
 /// counts as unhealthy before that.
 const UNREACHED_MIN: Duration = Duration::from_secs(3);
 
+/// Heartbeat interval and election timeouts on a fast network. Measured round trips and syncs extend the
+/// timeouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// Interval between two heartbeats.
+    pub heartbeat: Duration,
+    /// Minimum time between the moment at which the leader counts as silent and an election. Each election
+    /// uses a random time between the minimum and the maximum.
+    pub election_min: Duration,
+    /// Time without a heartbeat after which the leader counts as silent. Until then, this node refuses all
+    /// candidates. Also the maximum time from then until an election.
+    pub election_max: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        let ms = Duration::from_millis;
+        Self { heartbeat: ms(100), election_min: ms(300), election_max: ms(500) }
+    }
+}
+
+/// Facts for operators that a node sends in its heartbeats. No decision of consensus depends on them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Annotations {
+    /// The fault domain, as `region/zone`.
+    pub domain: Option<Arc<str>>,
+    /// The invariant that the node's state violated at its last check.
+    pub violated_invariant: Option<Arc<str>>,
+    /// Index of the node's last committed entry, if the cluster has lost entries that the node has.
+    pub kept_history: Option<u64>,
+}
+
 /// The position of a heartbeat's sender on the leadership of its term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Claim {
+pub enum Claim {
     /// The sender does not lead, or no quorum answers it.
     #[default]
     None,
+    /// The sender leads, and a quorum answers it.
     Leads,
     /// The sender has resigned, and asks this voter to run for election.
     Resigns(u64),
@@ -66,26 +89,34 @@ pub(crate) enum Claim {
 
 /// A heartbeat, or the answer to one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Heartbeat {
-    pub(crate) term: u64,
-    pub(crate) claim: Claim,
-    pub(crate) vitals: Vitals,
-    pub(crate) unreached: Unreached,
+pub struct Heartbeat {
+    /// The sender's term.
+    pub term: u64,
+    /// The sender's position on the leadership of this term.
+    pub claim: Claim,
+    /// The sender's vitals.
+    pub vitals: Vitals,
+    /// The voters that the sender does not reach.
+    pub unreached: Unreached,
     /// See [`ElectionState::trouble`].
-    pub(crate) trouble: Option<Trouble>,
-    pub(crate) annotations: Annotations,
+    pub trouble: Option<Trouble>,
+    /// The sender's annotations.
+    pub annotations: Annotations,
     /// See [`ElectionState::leaderless`].
-    pub(crate) leaderless: Option<Duration>,
+    pub leaderless: Option<Duration>,
 }
 
 /// The part of Raft's state that elections depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct RaftView {
-    pub(crate) term: u64,
-    pub(crate) leader: Option<u64>,
-    pub(crate) voters: Voters,
+pub struct RaftView {
+    /// The current term.
+    pub term: u64,
+    /// The leader of this term, if Raft knows it.
+    pub leader: Option<u64>,
+    /// The voters of the newest membership.
+    pub voters: Voters,
     /// True if this node votes. A voter that is being removed does so until its removal is committed.
-    pub(crate) is_voter: bool,
+    pub is_voter: bool,
 }
 
 /// Another node that leads, or did so last.
@@ -94,7 +125,7 @@ struct Leader {
     term: u64,
     node: u64,
     /// End of the time in which this node refuses candidates.
-    expires_at: Instant,
+    expires_at: MonotonicTime,
     /// The successor of a leader that has resigned at `expires_at`.
     successor: Option<u64>,
     /// The trouble because of which it has resigned.
@@ -113,30 +144,35 @@ enum Candidacy {
 
 /// Progress of a handover on the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Handover {
+pub enum Handover {
     /// No new entries are appended, so that the successor can catch up.
     Preparing,
+    /// The heartbeats ask this successor to run for election.
     Resigned(u64),
 }
 
 /// The election state of one node.
 #[derive(Clone, Debug)]
-pub(crate) struct ElectionState {
+pub struct ElectionState {
     me: u64,
     timing: Timing,
     detects_crashes: bool,
-    pub(super) started_at: Instant,
-    pub(crate) peers: Peers,
-    pub(crate) vitals: Vitals,
-    pub(crate) annotations: Annotations,
+    /// Time of the start of this node.
+    pub started_at: MonotonicTime,
+    /// The other members.
+    pub peers: Peers,
+    /// This node's last measurements.
+    pub vitals: Vitals,
+    /// The annotations that this node sends.
+    pub annotations: Annotations,
     /// True if this process runs at other addresses than those in the membership, so that agents and clients
     /// would not find it. It still runs for election as the last resort, because only a leader can change the
     /// addresses.
-    pub(crate) is_misplaced: bool,
+    pub is_misplaced: bool,
     /// The trouble because of which this node is handing over.
-    pub(crate) trouble: Option<Trouble>,
+    pub trouble: Option<Trouble>,
     /// Reason for this node's last candidacy.
-    pub(crate) election_cause: ElectionCause,
+    pub election_cause: ElectionCause,
     /// True if this process leads, or has done so.
     has_led: bool,
     /// True if this node has won its last pre-vote, and no leader has appeared since.
@@ -145,14 +181,14 @@ pub(crate) struct ElectionState {
     candidates: BTreeMap<u64, (u64, u128)>,
     raft: RaftView,
     /// Time of the last change of the term or its leader, or of becoming a voter.
-    changed_at: Instant,
+    changed_at: MonotonicTime,
     leader: Option<Leader>,
     /// The newest term in which another node has claimed to lead, and this node.
     newest_claim: Option<(u64, u64)>,
     handover: Option<Handover>,
     candidacy: Candidacy,
     /// Start of the election, of any node, that may still be under way.
-    election_began: Option<Instant>,
+    election_began: Option<MonotonicTime>,
     /// True if a pre-vote of another node has postponed this node's candidacy. This happens once between two
     /// own attempts, so that a node that cannot win does not block one that can.
     has_deferred: bool,
@@ -161,19 +197,19 @@ pub(crate) struct ElectionState {
     /// Number of terms that have begun since the last known leader.
     failed_elections: u32,
     attempts: u64,
-    retry_at: Instant,
+    retry_at: MonotonicTime,
     /// The last time at which a leader is known to have worked.
-    leader_worked_at: Option<Instant>,
+    leader_worked_at: Option<MonotonicTime>,
 }
 
 impl ElectionState {
     /// Creates the state at the start of a process. `vote` has the term and the node of the stored vote.
-    pub(crate) fn new(
+    pub fn new(
         me: u64,
         timing: Timing,
         detects_crashes: bool,
         vote: Option<(u64, u64)>,
-        now: Instant,
+        now: MonotonicTime,
     ) -> Self {
         // This process has not heard the leader yet, and therefore refuses no candidate.
         let leader = vote.filter(|(_, node)| *node != me);
@@ -213,12 +249,13 @@ impl ElectionState {
         }
     }
 
-    pub(crate) fn raft(&self) -> &RaftView {
+    /// Returns the last observed state of Raft.
+    pub fn raft(&self) -> &RaftView {
         &self.raft
     }
 
     /// Handles a change in Raft.
-    pub(crate) fn observe(&mut self, raft: RaftView, now: Instant) {
+    pub fn observe(&mut self, raft: RaftView, now: MonotonicTime) {
         let old = std::mem::replace(&mut self.raft, raft);
         let RaftView { term, leader, is_voter, .. } = self.raft;
         if is_voter && !old.is_voter {
@@ -249,7 +286,7 @@ impl ElectionState {
     }
 
     /// Handles a heartbeat of `node`.
-    pub(crate) fn heard(&mut self, node: u64, heartbeat: &Heartbeat, now: Instant) {
+    pub fn heard(&mut self, node: u64, heartbeat: &Heartbeat, now: MonotonicTime) {
         self.peers.heard(node, heartbeat, now);
 
         // Claims of earlier terms are out of date.
@@ -274,7 +311,7 @@ impl ElectionState {
         }
     }
 
-    fn follow(&mut self, term: u64, node: u64, now: Instant) {
+    fn follow(&mut self, term: u64, node: u64, now: MonotonicTime) {
         let expires_at = now + self.timing.election_max;
         self.leader = Some(Leader { term, node, expires_at, successor: None, trouble: None });
         self.end_election();
@@ -291,12 +328,12 @@ impl ElectionState {
 
     /// Returns the newest term in which another node has claimed to lead, and this node. Raft learns it
     /// later, or not at all while the disk hangs.
-    pub(crate) fn newest_claim(&self) -> Option<(u64, u64)> {
+    pub fn newest_claim(&self) -> Option<(u64, u64)> {
         self.newest_claim
     }
 
     /// Returns the heartbeat that this node sends now.
-    pub(crate) fn heartbeat(&self, now: Instant) -> Heartbeat {
+    pub fn heartbeat(&self, now: MonotonicTime) -> Heartbeat {
         Heartbeat {
             term: self.raft.term,
             claim: self.claim(now),
@@ -308,7 +345,7 @@ impl ElectionState {
         }
     }
 
-    fn claim(&self, now: Instant) -> Claim {
+    fn claim(&self, now: MonotonicTime) -> Claim {
         if let Some(Handover::Resigned(successor)) = self.handover {
             return Claim::Resigns(successor);
         }
@@ -318,7 +355,7 @@ impl ElectionState {
     // The leader.
 
     /// Returns the time since the election, if this node leads and knows of no later leader.
-    pub(crate) fn term_age(&self, now: Instant) -> Option<Duration> {
+    pub fn term_age(&self, now: MonotonicTime) -> Option<Duration> {
         let is_replaced = self.newest_claim.is_some_and(|(term, _)| term > self.raft.term);
         if self.raft.leader != Some(self.me) || is_replaced {
             return None;
@@ -327,7 +364,7 @@ impl ElectionState {
     }
 
     /// Returns the time by which the answers of a quorum are overdue, if this node leads.
-    pub(crate) fn quorum_silence(&self, now: Instant) -> Option<Duration> {
+    pub fn quorum_silence(&self, now: MonotonicTime) -> Option<Duration> {
         let age = self.term_age(now)?;
         let silence = lowest_of_quorum(&self.raft.voters, |node| self.voter_silence(node, now));
         Some(silence.map_or(age, |silence| silence.min(age)))
@@ -335,7 +372,7 @@ impl ElectionState {
 
     /// Returns the time by which a voter's answer is overdue; `None` if the voter has never answered, or
     /// is in a later term.
-    fn voter_silence(&self, node: u64, now: Instant) -> Option<Duration> {
+    fn voter_silence(&self, node: u64, now: MonotonicTime) -> Option<Duration> {
         if node == self.me {
             return Some(Duration::ZERO);
         }
@@ -348,17 +385,17 @@ impl ElectionState {
     }
 
     /// Returns true if this node leads, and a quorum answers its heartbeats.
-    pub(crate) fn has_quorum(&self, now: Instant) -> bool {
+    pub fn has_quorum(&self, now: MonotonicTime) -> bool {
         self.quorum_silence(now).is_some_and(|silence| silence < self.timing.election_max)
     }
 
     /// Returns true if this node may append new entries.
-    pub(crate) fn accepts_entries(&self, now: Instant) -> bool {
+    pub fn accepts_entries(&self, now: MonotonicTime) -> bool {
         self.handover.is_none() && self.has_quorum(now)
     }
 
     /// Advances a handover of the leadership in `term`, or ends it. Has no effect if this term is over.
-    pub(crate) fn set_handover(&mut self, term: u64, handover: Option<Handover>) {
+    pub fn set_handover(&mut self, term: u64, handover: Option<Handover>) {
         if (self.raft.term, self.raft.leader) == (term, Some(self.me)) {
             self.handover = handover;
         }
@@ -367,7 +404,7 @@ impl ElectionState {
     // The voter.
 
     /// Returns true if this node refuses all candidates, because it has a leader or is one.
-    pub(crate) fn has_leader(&self, now: Instant) -> bool {
+    pub fn has_leader(&self, now: MonotonicTime) -> bool {
         match self.leader {
             Some(leader) => now < leader.expires_at && self.crashed_at(leader).is_none(),
             None => self.claim(now) == Claim::Leads,
@@ -375,21 +412,21 @@ impl ElectionState {
     }
 
     /// Returns true if this node has a leader, and that is not `node`.
-    pub(crate) fn has_other_leader(&self, node: u64, now: Instant) -> bool {
+    pub fn has_other_leader(&self, node: u64, now: MonotonicTime) -> bool {
         self.has_leader(now) && self.leader.is_none_or(|leader| leader.node != node)
     }
 
-    fn crashed_at(&self, leader: Leader) -> Option<Instant> {
+    fn crashed_at(&self, leader: Leader) -> Option<MonotonicTime> {
         if self.detects_crashes { self.peers.dead_since(leader.node) } else { None }
     }
 
     /// Answers the pre-vote of `candidate`. The log ids are those of the last entries of both nodes.
-    pub(crate) fn grant_pre_vote(
+    pub fn grant_pre_vote<LogId: PartialOrd>(
         &mut self,
         candidate: u64,
         theirs: Option<LogId>,
         ours: Option<LogId>,
-        now: Instant,
+        now: MonotonicTime,
     ) -> bool {
         let is_candidate =
             self.candidacy == Candidacy::Vote && self.election_ends(now).is_some_and(|end| now < end);
@@ -422,7 +459,7 @@ impl ElectionState {
     }
 
     /// Returns true if Raft may decide about a vote in `term`.
-    pub(crate) fn admit_vote(&mut self, term: u64, now: Instant) -> bool {
+    pub fn admit_vote(&mut self, term: u64, now: MonotonicTime) -> bool {
         if self.has_leader(now) {
             return false;
         }
@@ -435,7 +472,7 @@ impl ElectionState {
 
     /// Returns false if another process has asked for a vote as this node in this term or a later one. Raft
     /// would repeat its vote, so a node and a copy of its disk would both lead in one term.
-    pub(crate) fn admit_process(&mut self, node: u64, term: u64, process: u128) -> bool {
+    pub fn admit_process(&mut self, node: u64, term: u64, process: u128) -> bool {
         let first = self.candidates.entry(node).or_insert((term, process));
         let (first_term, _) = *first;
         if first_term < term {
@@ -448,7 +485,7 @@ impl ElectionState {
 
     /// Returns the time at which this node runs for election, unless something happens before; `None` if it
     /// does not.
-    pub(crate) fn campaign_at(&self, now: Instant) -> Option<Instant> {
+    pub fn campaign_at(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         if !self.raft.is_voter || self.raft.leader == Some(self.me) {
             return None;
         }
@@ -482,7 +519,7 @@ impl ElectionState {
     }
 
     /// Starts a pre-vote. Returns the voters to ask, or `None` if they are too few.
-    pub(crate) fn begin_pre_vote(&mut self, now: Instant) -> Option<Vec<u64>> {
+    pub fn begin_pre_vote(&mut self, now: MonotonicTime) -> Option<Vec<u64>> {
         self.attempts += 1;
         self.candidacy = Candidacy::PreVote;
         self.has_deferred = false;
@@ -496,7 +533,7 @@ impl ElectionState {
     }
 
     /// Ends a pre-vote. Returns true if this node starts an election.
-    pub(crate) fn end_pre_vote(&mut self, is_won: bool, now: Instant) -> bool {
+    pub fn end_pre_vote(&mut self, is_won: bool, now: MonotonicTime) -> bool {
         // A misplaced node must win two pre-votes in a row, unless it is the only voter.
         let yields = self.is_misplaced && !is_quorum(&self.raft.voters, |node| node == self.me);
         let is_confirmed = self.has_won_pre_vote || !yields;
@@ -529,31 +566,31 @@ impl ElectionState {
     }
 
     /// Returns the term of the last leader, if its process has ended.
-    pub(crate) fn crashed_term(&self) -> Option<u64> {
+    pub fn crashed_term(&self) -> Option<u64> {
         self.leader.filter(|leader| self.crashed_at(*leader).is_some()).map(|leader| leader.term)
     }
 
-    fn election_timeout(&self, timing: Timing, now: Instant) -> Duration {
+    fn election_timeout(&self, timing: Timing, now: MonotonicTime) -> Duration {
         let Timing { election_min, election_max, .. } = timing;
         let unfit = if self.is_fit(&self.vitals, now) { Duration::ZERO } else { UNFIT_WAIT };
         election_min + self.jitter(election_max - election_min) + unfit
     }
 
     /// Returns the wait after a crash of the leader. Fit voters run first, in the order of their ids.
-    fn rank_wait(&self, round_trip: Duration, now: Instant) -> Duration {
+    fn rank_wait(&self, round_trip: Duration, now: MonotonicTime) -> Duration {
         let rank = |node, vitals: &Vitals| (!self.is_fit(vitals, now), node);
         let own = rank(self.me, &self.vitals);
         let ahead = self.responsive_voters(now).filter(|(node, answer)| rank(*node, &answer.vitals) < own);
         (RANK_WAIT + round_trip) * ahead.count() as u32
     }
 
-    fn is_fit(&self, vitals: &Vitals, now: Instant) -> bool {
+    fn is_fit(&self, vitals: &Vitals, now: MonotonicTime) -> bool {
         let all: Vec<Vitals> = self.responsive_voters(now).map(|(_, answer)| answer.vitals).collect();
         vitals.is_fit(all.iter().chain([&self.vitals]))
     }
 
     /// Returns the time at which the election that is under way counts as failed.
-    fn election_ends(&self, now: Instant) -> Option<Instant> {
+    fn election_ends(&self, now: MonotonicTime) -> Option<MonotonicTime> {
         if on(Fault::ElectionTimeFixed) {
             return Some(self.election_began? + ELECTION_TIME);
         }
@@ -575,13 +612,13 @@ impl ElectionState {
     // Measurements.
 
     /// Returns the newest answer of a member that runs and responds.
-    pub(crate) fn responsive(&self, node: u64, now: Instant) -> Option<Answer> {
+    pub fn responsive(&self, node: u64, now: MonotonicTime) -> Option<Answer> {
         self.peers.answer(node).filter(|answer| self.is_current(node, answer.at, now))
     }
 
     /// Returns the newest heartbeat of this node, or of a member that runs. One direction between the two is
     /// enough.
-    pub(crate) fn report_of(&self, node: u64, now: Instant) -> Option<Heartbeat> {
+    pub fn report_of(&self, node: u64, now: MonotonicTime) -> Option<Heartbeat> {
         if node == self.me {
             return Some(self.heartbeat(now));
         }
@@ -591,7 +628,7 @@ impl ElectionState {
     }
 
     /// Returns the annotations of this node, or the last ones that a member has sent.
-    pub(crate) fn annotations_of(&self, node: u64) -> Option<&Annotations> {
+    pub fn annotations_of(&self, node: u64) -> Option<&Annotations> {
         if node == self.me {
             return Some(&self.annotations);
         }
@@ -599,12 +636,13 @@ impl ElectionState {
     }
 
     /// Returns true if a message that arrived at the time `at` shows that the member still runs.
-    fn is_current(&self, node: u64, at: Instant, now: Instant) -> bool {
+    fn is_current(&self, node: u64, at: MonotonicTime, now: MonotonicTime) -> bool {
         let silence_max = RESPONSIVE_MIN.max(4 * self.timing.heartbeat);
         now < at + silence_max + 2 * self.peers.round_trip(node) && self.peers.dead_since(node).is_none()
     }
 
-    pub(super) fn unreached(&self, now: Instant) -> Unreached {
+    /// Returns the voters that do not answer this node.
+    pub fn unreached(&self, now: MonotonicTime) -> Unreached {
         let silence_max = UNREACHED_MIN.max(6 * self.timing.heartbeat);
         let others = self.raft.voters.iter().flatten().filter(|node| **node != self.me);
         others
@@ -613,13 +651,13 @@ impl ElectionState {
     }
 
     /// Returns the other voters that run and respond.
-    pub(crate) fn responsive_voters(&self, now: Instant) -> impl Iterator<Item = (u64, Answer)> {
+    pub fn responsive_voters(&self, now: MonotonicTime) -> impl Iterator<Item = (u64, Answer)> {
         let voters: std::collections::BTreeSet<u64> = self.raft.voters.iter().flatten().copied().collect();
         voters.into_iter().filter_map(move |node| Some((node, self.responsive(node, now)?)))
     }
 
     /// Returns the value of [`Vitals::quorum_delay`].
-    pub(crate) fn quorum_delay(&self, now: Instant) -> Duration {
+    pub fn quorum_delay(&self, now: MonotonicTime) -> Duration {
         let delay = lowest_of_quorum(&self.raft.voters, |node| {
             if node == self.me {
                 return Some(self.vitals.delay);
@@ -631,7 +669,7 @@ impl ElectionState {
 
     /// Returns the expected time to store something on a quorum: one round trip and one sync. Zero without a
     /// quorum.
-    pub(crate) fn round(&self, now: Instant) -> Duration {
+    pub fn round(&self, now: MonotonicTime) -> Duration {
         let time = lowest_of_quorum(&self.raft.voters, |node| {
             if node == self.me {
                 return Some(self.vitals.delay);

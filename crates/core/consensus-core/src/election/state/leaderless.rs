@@ -9,26 +9,24 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
-
-use super::ElectionState;
+use super::{ElectionState, MonotonicTime};
 
 /// Number of heartbeat intervals for which a working leader or its quorum may go unheard.
 const HEARTBEATS_MISSED_MAX: u32 = 2;
 
 impl ElectionState {
     /// Returns the time since a leader last worked; `None` if this node knows of none.
-    pub(crate) fn leaderless(&self, now: Instant) -> Option<Duration> {
-        self.leader_worked_at.map(|at| now.saturating_duration_since(at))
+    pub fn leaderless(&self, now: MonotonicTime) -> Option<Duration> {
+        self.leader_worked_at.map(|at| now.duration_since(at))
     }
 
     /// Records that a leader worked at most `age` before the time `at`.
-    pub(crate) fn record_leader_work(&mut self, age: Duration, at: Instant) {
-        self.leader_worked_at = self.leader_worked_at.max(at.checked_sub(age));
+    pub fn record_leader_work(&mut self, age: Duration, at: MonotonicTime) {
+        self.leader_worked_at = self.leader_worked_at.max(Some(at - age));
     }
 
     /// Records that this node serves clients. That counts as work only while it can commit their changes.
-    pub(crate) fn record_serving(&mut self, now: Instant) {
+    pub fn record_serving(&mut self, now: MonotonicTime) {
         let silence_max = HEARTBEATS_MISSED_MAX * self.timing.heartbeat;
         if self.handover.is_none() && self.quorum_silence(now).is_some_and(|silence| silence < silence_max) {
             self.record_leader_work(self.vitals.stall, now);

@@ -1,15 +1,12 @@
 use std::collections::BTreeSet;
 
-use mesarch_consensus_core::reachability::Blockage;
-use mesarch_storage::types::log_id;
-
 use super::*;
-use crate::election::{Election, record_heartbeat};
+use crate::reachability::Blockage;
 
 /// A node of a cluster with three voters, and a clock in ms.
 struct Node {
     state: ElectionState,
-    began: Instant,
+    began: MonotonicTime,
 }
 
 fn ms(ms: u64) -> Duration {
@@ -20,14 +17,15 @@ fn view(term: u64, leader: Option<u64>) -> RaftView {
     RaftView { term, leader, voters: vec![BTreeSet::from([1, 2, 3])], is_voter: true }
 }
 
-fn last(index: u64) -> Option<LogId> {
-    Some(log_id(1, index))
+/// Returns the term and the index of a last log entry.
+fn last(index: u64) -> Option<(u64, u64)> {
+    Some((1, index))
 }
 
 impl Node {
     /// Creates node `me`. Node 1 leads in term 1, and all nodes have answered at the time 0.
     fn new(me: u64, timing: Timing) -> Self {
-        let began = Instant::now();
+        let began = MonotonicTime::ORIGIN;
         let mut node = Self { state: ElectionState::new(me, timing, true, None, began), began };
         node.state.observe(view(1, Some(1)), began);
         for other in (1..=3).filter(|other| *other != me) {
@@ -43,7 +41,7 @@ impl Node {
         node
     }
 
-    fn at(&self, time: u64) -> Instant {
+    fn at(&self, time: u64) -> MonotonicTime {
         self.began + ms(time)
     }
 
@@ -58,7 +56,7 @@ impl Node {
     }
 
     fn campaigns_at(&self, time: u64) -> u128 {
-        (self.state.campaign_at(self.at(time)).unwrap() - self.began).as_millis()
+        self.state.campaign_at(self.at(time)).unwrap().duration_since(self.began).as_millis()
     }
 
     fn grants(&mut self, candidate: u64, time: u64) -> bool {
@@ -69,7 +67,7 @@ impl Node {
 #[test]
 fn long_timeouts_do_not_delay_the_first_election() {
     let timing = Timing { election_min: ms(30_000), election_max: ms(40_000), ..Timing::default() };
-    let began = Instant::now();
+    let began = MonotonicTime::ORIGIN;
     let mut node = Node { state: ElectionState::new(2, timing, true, None, began), began };
     node.state.observe(view(0, None), began);
     assert!(node.campaigns_at(0) <= Timing::default().election_max.as_millis());
@@ -93,7 +91,7 @@ fn a_voter_refuses_candidates_while_it_hears_its_leader() {
 
 #[test]
 fn a_restarted_voter_refuses_candidates_only_after_it_has_heard_its_leader() {
-    let began = Instant::now();
+    let began = MonotonicTime::ORIGIN;
     let mut node = Node { state: ElectionState::new(2, Timing::default(), true, Some((1, 1)), began), began };
     node.state.observe(view(1, Some(1)), began);
     assert!(node.grants(3, 0));
@@ -278,24 +276,4 @@ fn an_outage_begins_with_a_crash_only_if_the_leader_worked_until_then() {
         node.state.record_work_until_crash();
         assert_eq!(node.state.leaderless(node.at(30)), Some(ms(expected)));
     }
-}
-
-#[test]
-fn a_heartbeat_wakes_waiting_tasks_unless_it_confirms_a_working_leader() {
-    let Node { state, began } = Node::new(2, Timing::default());
-    let election = Election::new(state);
-    let wakes = |term, claim, time| {
-        let waiter = election.subscribe();
-        let heartbeat = Heartbeat { term, claim, ..Heartbeat::default() };
-        let now = began + ms(time);
-        record_heartbeat(&election, now, |state| state.heard(1, &heartbeat, now));
-        waiter.has_changed().unwrap()
-    };
-
-    assert!(wakes(1, Claim::Leads, 0), "the first claim");
-    assert!(!wakes(1, Claim::Leads, 400));
-    assert!(!wakes(1, Claim::Leads, 800), "the last heartbeat has restarted the timeout");
-    assert!(wakes(1, Claim::Leads, 1400), "the leader was silent");
-    assert!(wakes(2, Claim::Leads, 1500), "a new term");
-    assert!(wakes(2, Claim::Resigns(2), 1600));
 }
