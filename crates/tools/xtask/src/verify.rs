@@ -268,6 +268,9 @@ fn check_features(run: &mut Run) -> Result<()> {
         run.cargo(name, &[&["clippy"], selection, &["--", "--deny=warnings"]].concat())?;
     }
     run.cargo("tests with faults", &["test", "--package=mesarch-fault-injection", "--features=on"])?;
+
+    let search = ["test", "--package=mesarch-consensus-core", "--features=faults", "--test=election_search"];
+    run.cargo("elections with known bugs", &[&search[..], &["--", "--ignored", "known_bugs"]].concat())?;
     Ok(())
 }
 

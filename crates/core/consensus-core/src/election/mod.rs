@@ -10,6 +10,7 @@
 //!
 //! The current time is an argument. The timeouts need no random numbers: they are a hash of the node's id,
 //! its term and its number of attempts. The module `election` of the crate `consensus` sends the messages.
+//! `tests/election_search` runs these rules in all fixed networks of three and five masters.
 
 mod peers;
 mod state;
@@ -17,6 +18,6 @@ mod time;
 
 pub use peers::{Answer, Peers, Voters, is_quorum};
 pub use state::{
-    Annotations, Claim, ELECTION_TIME_MAX, ElectionState, Handover, Heartbeat, RaftView, Timing,
+    Annotations, Claim, ELECTION_TIME_MAX, ElectionState, Handover, Heartbeat, RaftView, Timing, VOTE_WAIT,
 };
 pub use time::MonotonicTime;

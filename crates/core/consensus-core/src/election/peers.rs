@@ -147,7 +147,7 @@ impl Peers {
     }
 
     /// Returns the estimated round trip to the member; zero if it has never answered.
-    pub fn round_trip(&self, node: u64) -> Duration {
+    pub(super) fn round_trip(&self, node: u64) -> Duration {
         self.answer(node).map_or(Duration::ZERO, |answer| answer.round_trip)
     }
 }

@@ -26,6 +26,11 @@ const UNFIT_WAIT: Duration = Duration::from_secs(1);
 /// Time between the two pre-votes that a [misplaced](ElectionState::is_misplaced) node must win. Another node
 /// wins meanwhile if it can.
 const MISPLACED_WAIT: Duration = Duration::from_secs(3);
+/// Timeout for a pre-vote, in addition to two round trips. Voters answer it from memory.
+const PRE_VOTE_DEADLINE: Duration = Duration::from_secs(1);
+/// Maximum time for which a candidate's request waits while this node has a leader. The candidate may have
+/// noticed the leader's end or its resignation a moment earlier.
+pub const VOTE_WAIT: Duration = Duration::from_millis(100);
 /// Pause after a lost pre-vote.
 const RETRY_PAUSE: Duration = Duration::from_millis(80);
 /// Time for an election on a fast network with fast disks.
@@ -104,6 +109,13 @@ pub struct Heartbeat {
     pub annotations: Annotations,
     /// See [`ElectionState::leaderless`].
     pub leaderless: Option<Duration>,
+}
+
+impl Heartbeat {
+    /// Returns true if this heartbeat must follow `last` without waiting for the interval.
+    pub fn is_urgent_after(&self, last: &Self) -> bool {
+        self.term != last.term || self.claim != last.claim || self.unreached != last.unreached
+    }
 }
 
 /// The part of Raft's state that elections depend on.
@@ -394,6 +406,12 @@ impl ElectionState {
         self.handover.is_none() && self.has_quorum(now)
     }
 
+    /// Returns true if a leader sends an empty append after each heartbeat interval. Without a quorum,
+    /// appends would only make the state of followers look fresh. But they also tell Raft of a higher term.
+    pub fn sends_empty_appends(&self, now: MonotonicTime) -> bool {
+        self.has_quorum(now) || self.responsive_voters(now).any(|(_, answer)| answer.term > self.raft.term)
+    }
+
     /// Advances a handover of the leadership in `term`, or ends it. Has no effect if this term is over.
     pub fn set_handover(&mut self, term: u64, handover: Option<Handover>) {
         if (self.raft.term, self.raft.leader) == (term, Some(self.me)) {
@@ -532,8 +550,16 @@ impl ElectionState {
         Some(others)
     }
 
+    /// Returns the maximum wait for the answer of `voter` to a pre-vote.
+    pub fn pre_vote_timeout(&self, voter: u64) -> Duration {
+        PRE_VOTE_DEADLINE + 2 * self.peers.round_trip(voter)
+    }
+
     /// Ends a pre-vote. Returns true if this node starts an election.
     pub fn end_pre_vote(&mut self, is_won: bool, now: MonotonicTime) -> bool {
+        // Injected fault: one node's refused connection is enough for an election.
+        let is_won = is_won || (on(Fault::RefusalTrusted) && self.crashed_term().is_some());
+
         // A misplaced node must win two pre-votes in a row, unless it is the only voter.
         let yields = self.is_misplaced && !is_quorum(&self.raft.voters, |node| node == self.me);
         let is_confirmed = self.has_won_pre_vote || !yields;

@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mesarch_consensus_core::election::is_quorum;
-use mesarch_fault_injection::{Fault, on};
 use mesarch_storage::types::vote;
 use mesarch_storage::{Log, Types};
 use mesarch_telemetry::names;
@@ -26,8 +25,6 @@ use crate::state_machine::Raft;
 const LEFT_TO_APPLY: u64 = 32;
 /// Maximum time that a node waits to apply committed entries before it starts an election.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
-/// Timeout for a pre-vote, in addition to two round trips. Voters answer it from memory.
-const PRE_VOTE_DEADLINE: Duration = Duration::from_secs(1);
 
 /// The candidate of this node.
 pub(crate) struct Campaign {
@@ -63,15 +60,7 @@ impl Campaign {
         }
 
         let voters = update(&self.election, |state| state.begin_pre_vote(now));
-        // Injected fault: one node's refused connection is enough for an election.
-        let skips_pre_vote = on(Fault::RefusalTrusted) && self.election.borrow().crashed_term().is_some();
-        let is_won = if skips_pre_vote {
-            true
-        } else if let Some(voters) = voters {
-            self.pre_vote(&voters).await
-        } else {
-            false
-        };
+        let is_won = if let Some(voters) = voters { self.pre_vote(&voters).await } else { false };
         if !update(&self.election, |state| state.end_pre_vote(is_won, monotonic_now())) {
             return Ok(());
         }
@@ -107,7 +96,7 @@ impl Campaign {
 
         let ask = async |node: &u64| {
             let peer = self.dialer.peer(NodeId(*node), members.get_node(node)?);
-            let deadline = PRE_VOTE_DEADLINE + 2 * self.election.borrow().peers.round_trip(*node);
+            let deadline = self.election.borrow().pre_vote_timeout(*node);
             let is_granted = peer.pre_vote(&request, deadline).await.ok()?;
             if is_granted { Some(*node) } else { None }
         };

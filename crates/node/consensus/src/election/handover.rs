@@ -231,13 +231,7 @@ impl Supervisor {
             let now = monotonic_now();
             *asked_at.lock() = Some(now);
 
-            // Without a quorum, appends would only make the state of followers look fresh. But they also tell
-            // Raft about a higher term.
-            let sends = {
-                let state = election.borrow();
-                state.has_quorum(now)
-                    || state.responsive_voters(now).any(|(_, answer)| answer.term > state.raft().term)
-            };
+            let sends = election.borrow().sends_empty_appends(now);
             if sends && raft.trigger().heartbeat().await.is_err() {
                 return;
             }

@@ -160,14 +160,9 @@ async fn next_heartbeat(mut schedule: HeartbeatSchedule) -> Option<(Heartbeat, H
         };
 
         let heartbeat = schedule.election.borrow_and_update().heartbeat(monotonic_now());
-        if is_due || schedule.last.as_ref().is_none_or(|last| is_urgent(&heartbeat, last)) {
+        if is_due || schedule.last.as_ref().is_none_or(|last| heartbeat.is_urgent_after(last)) {
             schedule.last = Some(heartbeat.clone());
             return Some((heartbeat, schedule));
         }
     }
-}
-
-/// Returns true if `next` must be sent without waiting for the interval.
-fn is_urgent(next: &Heartbeat, last: &Heartbeat) -> bool {
-    next.term != last.term || next.claim != last.claim || next.unreached != last.unreached
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::{Stream, StreamExt, future, stream};
+use mesarch_consensus_core::election::VOTE_WAIT;
 use mesarch_proto::grpc::Outgoing;
 use mesarch_proto::raft as pb;
 use mesarch_proto::raft::raft_server::Raft as RaftService;
@@ -43,9 +44,6 @@ use crate::state_machine::{Raft, Snapshot};
 
 /// Timeout for openraft's answer to one message. openraft answers from memory, after at most one disk sync.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(10);
-/// Maximum time for which a candidate's request waits while this node has a leader. The candidate may have
-/// noticed the leader's end or its resignation a moment earlier.
-const VOTE_WAIT: Duration = Duration::from_millis(100);
 
 /// Maximum number of unanswered appends in a stream. The stream ends at this limit, which openraft does not
 /// reach.
