@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 
 use crate::checkers::{
     diagnosis::Diagnosis,
+    event_streams::StreamEvent,
     liveness::Phase,
     lost_entries::ResetOutcome,
     service::{Reply, WorkerFault},
@@ -45,6 +46,8 @@ pub(crate) enum Event {
     Reconcile { tasks: Vec<String> },
     /// UPDATE event that reached the framework.
     StatusReceived(ReportedStatus),
+    /// An event in the stream that an operator gets from this master.
+    Streamed { master: String, event: StreamEvent },
     /// An agent's resources in `/state`; `allocated` is the sum of used and offered resources.
     AgentResources { agent: String, resource: &'static str, total: f64, allocated: f64 },
     /// An agent's resources in `/state` if a value is missing.
@@ -342,6 +345,7 @@ fn describe(event: &Event) -> (&'static str, String) {
         Event::AgentResources { agent, resource, total, allocated } => {
             ("account", format!("[{agent:?} {resource:?} {total} {allocated}]"))
         }
+        Event::Streamed { master, event } => ("streamed", format!("[{master:?} {:?}]", format!("{event:?}"))),
         Event::Unreadable { agent, resource } => ("unreadable", format!("[{agent:?} {resource:?}]")),
         Event::Fault { what } => ("fault", format!("{what:?}")),
         Event::AgentEnds { node } => ("agent-ends", format!("{node:?}")),

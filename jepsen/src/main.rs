@@ -68,7 +68,7 @@ struct Arguments {
     /// Minimum number of faults; the run continues after --time until it has injected them
     #[arg(long, default_value_t = 0, value_name = "N")]
     min_faults: usize,
-    /// Number of masters [default: 3; 1 for pause-single-master; 5 for lose-zone]
+    /// Number of masters [default: 3; 1 for pause-single-master; 5 for lose-zone and overlap]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9))]
     masters: Option<u16>,
     /// Number of agents [default: 2; 3 for the workload service; 5 for lose-zone]

@@ -22,7 +22,7 @@ use crate::{
     checkers::{
         self, Anomaly, Promise,
         diagnosis::{self, Diagnosis},
-        disk_audit, leaks,
+        disk_audit, event_streams, leaks,
         liveness::{self, Phase},
         lost_entries,
     },
@@ -45,7 +45,7 @@ use crate::{
     report::{CheckedProperties, Page, Verdict},
     workloads::{
         commit_probe::CommitProbe,
-        membership, preemption, registers, service, stacks,
+        membership, preemption, registers, service, stacks, subscribers,
         tasks::{Framework, FrameworkCommand},
     },
 };
@@ -154,9 +154,11 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     let marks = cluster.dir().join("marks");
     let begun = Arc::new(Notify::new());
     let mut frameworks = Vec::new();
+    let mut subscribers = None;
     let mut load = None;
     match plan.workload {
         Workload::Tasks(variant) => {
+            subscribers = Some(subscribers::start(&cluster, &recorder));
             for number in 1..=FRAMEWORKS {
                 let framework = Framework::start(
                     (number, variant),
@@ -225,6 +227,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     }
     let settled = settle(&frameworks).await;
     accounts.abort();
+    drop(subscribers);
 
     // Check the history, the processes and the disks. The audit stops the masters, so their memory is
     // measured before it.
@@ -313,6 +316,7 @@ fn run_checkers(
     let checked = match plan.workload {
         Workload::Tasks(variant) => {
             anomalies.extend(checkers::tasks::check(entries, &TaskRunCounts::read(marks)));
+            anomalies.extend(event_streams::check(entries));
             CheckedProperties::Tasks(variant)
         }
         Workload::Register => {

@@ -83,6 +83,8 @@ mod long {
         #[test] fn failover_framework_security() { "failover-framework", "security", 47, 60 }
         #[test] fn reuse_ids_restore() { "reuse-ids", "restore", 37, 6 }
         #[test] fn failover_framework_mix() { "failover-framework", "mix", 30, 60 }
+        #[test] fn register_overlap() { "register", "overlap", 130, 60 }
+        #[test] fn updates_overlap() { "updates", "overlap", 131, 60 }
         #[test] fn reconcile_cuts() { "reconcile", "cuts", 31, 60 }
         #[test] fn membership_disks() { "membership", "disks", 32, 60 }
         #[test] fn reuse_ids_mix() { "reuse-ids", "mix", 38, 60 }

@@ -7,6 +7,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`tasks`] | each accepted task runs once and reports its end; no resource is given away twice |
+//! | [`event_streams`] | all operators get the same changes of tasks, each once and in order |
 //! | [`registers`] | weights and quotas are linearizable registers |
 //! | [`linearizability`] | the search for a valid order of the operations on one register |
 //! | [`stale_reads`] | a stale read shows exactly the log up to its index |
@@ -22,6 +23,7 @@
 
 pub(crate) mod diagnosis;
 pub(crate) mod disk_audit;
+pub(crate) mod event_streams;
 pub(crate) mod leaks;
 mod linearizability;
 pub(crate) mod liveness;
@@ -66,6 +68,8 @@ pub(crate) enum Promise {
     /// Updates arrive one at a time, each until its acknowledgement. No update is repeated after the next one
     /// arrived.
     UpdatesInOrder,
+    /// The event stream of an operator has every change once, in the order of the log.
+    CompleteStreams,
     /// No agent's used and offered resources exceed its total.
     NothingTwice,
     /// The operations on a register are linearizable: one order explains all answers, and each operation

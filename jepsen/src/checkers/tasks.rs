@@ -105,6 +105,7 @@ pub(crate) fn check(entries: &[Entry], marks: &TaskRunCounts) -> Vec<Anomaly> {
             | Event::Reply { .. }
             | Event::WorkerFaultBegins(_)
             | Event::WorkerFaultEnded
+            | Event::Streamed { .. }
             | Event::Stuck { .. }
             | Event::StaleRead { .. } => {}
         }

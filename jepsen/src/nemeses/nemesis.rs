@@ -167,15 +167,18 @@ pub(crate) enum Nemesis {
     FlushRules,
     /// SIGKILL of all followers, which restart after a minute
     LoseQuorum,
+    /// Rounds of up to four random faults at once: kills, power losses, pauses, wrong clocks, slow disks and
+    /// partitions
+    Overlap,
     /// A random fault of a cluster with TLS and credentials each time, chosen by the seed
     Security,
     /// A random disk fault each time, except `flip-bit` and `reset-disk`, chosen by the seed
     Disks,
     /// A random partition or packet loss each time, chosen by the seed
     Cuts,
-    /// A random fault each time, chosen by the seed from all others except `disorder`, `one-way-firewalls`
-    /// and those of disks, security, workers, zones and sick parts; on loopback only faults that need no
-    /// private network
+    /// A random fault each time, chosen by the seed from all others except `disorder`, `one-way-firewalls`,
+    /// `overlap` and those of disks, security, workers, zones and sick parts; on loopback only faults that
+    /// need no private network
     Mix,
 }
 
@@ -277,12 +280,21 @@ impl Nemesis {
 
     /// Returns true if the fault needs disks that only this run has mounted.
     pub(crate) fn breaks_disks(self) -> bool {
-        matches!(self, Nemesis::Disks | Nemesis::HungDisk | Nemesis::Sick) || OF_DISKS.contains(&self)
+        matches!(self, Nemesis::Disks | Nemesis::HungDisk | Nemesis::Sick | Nemesis::Overlap)
+            || OF_DISKS.contains(&self)
     }
 
     /// Returns true if the fault needs a separate clock or sync time for each node.
     pub(crate) fn needs_faulty_hosts(self) -> bool {
-        matches!(self, Nemesis::Clocks | Nemesis::Mix | Nemesis::Security | Nemesis::SlowDisk | Nemesis::Sick)
+        matches!(
+            self,
+            Nemesis::Clocks
+                | Nemesis::Mix
+                | Nemesis::Security
+                | Nemesis::SlowDisk
+                | Nemesis::Sick
+                | Nemesis::Overlap
+        )
     }
 
     /// Returns true if the fault needs masters with DNS names.
@@ -406,6 +418,7 @@ impl Nemesis {
             | Nemesis::BlockedLog
             | Nemesis::SilentFrameworks
             | Nemesis::Sick
+            | Nemesis::Overlap
             | Nemesis::Mix => 3,
             Nemesis::LoseZone => zones::MASTERS,
         }
@@ -425,7 +438,11 @@ impl Nemesis {
 
     /// Number of masters, unless the user chooses another number.
     pub(crate) fn default_masters(self) -> u16 {
-        if self == Nemesis::PauseSingleMaster { 1 } else { self.masters_min().max(3) }
+        match self {
+            Nemesis::PauseSingleMaster => 1,
+            Nemesis::Overlap => 5,
+            _ => self.masters_min().max(3),
+        }
     }
 
     /// Returns true if the fault takes back changes that were acknowledged. Only the checkers for tasks allow
@@ -556,6 +573,7 @@ impl Nemesis {
             | Nemesis::StopEngine
             | Nemesis::PauseEngine
             | Nemesis::FlushRules => context.inject_worker_fault(self, random).await,
+            Nemesis::Overlap => context.overlap(random).await,
             Nemesis::LoseQuorum => context.lose_quorum(leader).await,
             Nemesis::SlowDisk
             | Nemesis::HungDisk

@@ -6,8 +6,8 @@ use mesarch_client::v1::TaskState;
 
 use crate::{
     checkers::{
-        Anomaly, disk_audit::AuditResult, leaks::PeakUsage, liveness, lost_entries,
-        preemption::PreemptionCounts, service::ServiceCounts, stacks::StackCounts,
+        Anomaly, disk_audit::AuditResult, event_streams::StreamEvent, leaks::PeakUsage, liveness,
+        lost_entries, preemption::PreemptionCounts, service::ServiceCounts, stacks::StackCounts,
     },
     history::{Entry, Event, Kind, Op, Step},
     nemeses::Nemesis,
@@ -129,6 +129,8 @@ struct Counts {
     answers: usize,
     /// Number of schedulers that another one replaced.
     successors: usize,
+    /// Number of added tasks in the streams of operators.
+    streamed: usize,
     accounts: usize,
     unreadable: usize,
     reads: Outcomes,
@@ -181,6 +183,9 @@ impl Counts {
             CheckedProperties::Tasks(_) if self.accounts == 0 => {
                 Some("no report of agent resources was read".to_owned())
             }
+            CheckedProperties::Tasks(_) if self.streamed == 0 => {
+                Some("no event stream had a task".to_owned())
+            }
             CheckedProperties::Registers { undecided, .. } if !undecided.is_empty() => {
                 Some(format!("the linearizability check timed out for {}", undecided.join(", ")))
             }
@@ -219,6 +224,7 @@ impl Counts {
                 format!("updates {}", self.updates),
                 format!("updates that answer a reconciliation {}", self.answers),
                 format!("schedulers replaced {}", self.successors),
+                format!("tasks in event streams {}", self.streamed),
                 format!("reports of agent resources {}", self.accounts),
             ],
             CheckedProperties::Registers { registers, .. } => vec![
@@ -273,6 +279,7 @@ impl Counts {
                 (Event::ClusterRecovered { after }, _) => {
                     counts.longest_recovery = counts.longest_recovery.max(*after)
                 }
+                (Event::Streamed { event: StreamEvent::Added { .. }, .. }, _) => counts.streamed += 1,
                 (Event::FrameworkEnds, _) => counts.successors += 1,
                 (Event::AgentResources { .. }, _) => counts.accounts += 1,
                 (Event::Unreadable { .. }, _) => counts.unreadable += 1,
@@ -345,7 +352,9 @@ mod tests {
             Event::AgentResources { agent: "S".to_owned(), resource: "cpus", total: 1.0, allocated: 0.0 };
         let unreadable = Event::Unreadable { agent: "S".to_owned(), resource: "cpus" };
         let entry = |event| Entry { at: std::time::Duration::ZERO, process: 1, kind: Kind::Info, event };
-        let done = [entry(Event::StatusReceived(status.clone())), entry(account.clone())];
+        let streamed =
+            Event::Streamed { master: String::new(), event: StreamEvent::Added { task: "t".to_owned() } };
+        let done = [entry(Event::StatusReceived(status.clone())), entry(account.clone()), entry(streamed)];
         let blind = [entry(Event::StatusReceived(status.clone()))];
         let half_blind = [entry(Event::StatusReceived(status)), entry(account), entry(unreadable)];
         let anomaly = Anomaly { promise: Promise::RunsOnce, about: "t".to_owned(), seen: String::new() };
@@ -353,6 +362,7 @@ mod tests {
         assert_eq!(verdict(Nemesis::KillAll, 1, vec![], &done), 0);
         assert_eq!(verdict(Nemesis::KillAll, 0, vec![], &done), 2);
         assert_eq!(verdict(Nemesis::KillAll, 1, vec![], &[]), 2);
+        assert_eq!(verdict(Nemesis::KillAll, 1, vec![], &done[..2]), 2);
         assert_eq!(verdict(Nemesis::KillAll, 1, vec![], &blind), 2);
         assert_eq!(verdict(Nemesis::KillAll, 1, vec![], &half_blind), 2);
         assert_eq!(verdict(Nemesis::KillAll, 1, vec![anomaly.clone()], &done), 1);

@@ -12,6 +12,7 @@
 //! | [`stacks`] | a user who deploys, breaks and scales a stack |
 //! | [`service`] | clients that call a web server through every agent |
 //! | [`preemption`] | a user who scales a service in a cluster that is full of borrowers |
+//! | [`subscribers`] | beside the frameworks: operators that follow the event stream of each master |
 //! | [`commit_probe`] | in every run: a client that writes all the time, for the liveness checker |
 
 pub(crate) mod commit_probe;
@@ -20,6 +21,7 @@ pub(crate) mod preemption;
 pub(crate) mod registers;
 pub(crate) mod service;
 pub(crate) mod stacks;
+pub(crate) mod subscribers;
 pub(crate) mod tasks;
 
 use tokio::{sync::watch, task::JoinHandle};

@@ -7,13 +7,18 @@ use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 use tokio::time::sleep;
 
 use super::{FaultContext, RunError};
+use crate::cluster::faulty_hosts::FaultyHosts;
 
 /// Clock errors in seconds: a minute, an hour, or ten years.
-const AHEAD_S: [i64; 6] = [-315_360_000, -3_600, -60, 60, 3_600, 315_360_000];
+pub(super) const AHEAD_S: [i64; 6] = [-315_360_000, -3_600, -60, 60, 3_600, 315_360_000];
 /// Minimum time for which a clock is wrong.
 const WRONG_FOR: Duration = Duration::from_secs(2);
 
-impl FaultContext<'_> {
+impl<'a> FaultContext<'a> {
+    pub(super) fn hosts(&self) -> Result<&'a FaultyHosts, RunError> {
+        self.hosts.ok_or_else(|| RunError::Harness(anyhow!("the nodes have no simulated hosts")))
+    }
+
     /// Changes a clock for a while. In half of the cases the leader is killed meanwhile, so that the next
     /// leader uses another clock. The cluster must serve all the time.
     pub(crate) async fn jump_clock(
@@ -21,8 +26,7 @@ impl FaultContext<'_> {
         leader: usize,
         random: &mut StdRng,
     ) -> Result<String, RunError> {
-        let hosts =
-            self.hosts.ok_or_else(|| RunError::Harness(anyhow!("the nodes have no simulated hosts")))?;
+        let hosts = self.hosts()?;
         let nodes = self.cluster.masters.len() + self.cluster.agents.len();
         let mut node = if random.random_bool(0.5) { leader } else { random.random_range(0..nodes) };
         let ahead_s = AHEAD_S.choose(random).copied().unwrap_or_default();

@@ -36,7 +36,7 @@ const SUBSCRIBE: &[u8] =
     br#"{"type":"SUBSCRIBE","subscribe":{"framework_info":{"user":"root","name":"refused"}}}"#;
 
 impl FaultContext<'_> {
-    fn disks(&self) -> Result<&Disks, RunError> {
+    pub(super) fn disks(&self) -> Result<&Disks, RunError> {
         self.disks.ok_or_else(|| RunError::Harness(anyhow!("the masters have no simulated disks")))
     }
 

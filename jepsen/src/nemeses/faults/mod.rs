@@ -10,6 +10,7 @@ mod disk_resets;
 mod disks;
 mod members;
 mod one_way_firewalls;
+mod overlap;
 mod partitions;
 mod probe;
 mod restore;

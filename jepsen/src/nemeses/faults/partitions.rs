@@ -25,7 +25,7 @@ const FLAPS: usize = 6;
 const FLAP_MS: std::ops::Range<u64> = 100..700;
 
 impl FaultContext<'_> {
-    fn network(&self) -> Result<&Network, RunError> {
+    pub(super) fn network(&self) -> Result<&Network, RunError> {
         self.network.ok_or_else(|| RunError::Harness(anyhow!("partitions need a private network")))
     }
 
