@@ -74,6 +74,8 @@ pub(crate) fn turmoil(first: u64, seeds: u64) -> Result<ExitCode> {
     let mut cargo = cargo(&["test", "--release", "--package", "mesarch-consensus", "--features", "turmoil"])?;
     cargo.args(["--test", "turmoil"]);
     cargo.env("CARGO_TARGET_DIR", root()?.join("target/turmoil"));
+    // With these assertions, openraft validates its state at every access.
+    cargo.env("CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS", "true");
     cargo.env("MESARCH_TURMOIL_SEEDS", format!("{first}..{}", first.saturating_add(seeds)));
     finish(cargo)
 }

@@ -5,15 +5,26 @@ use std::thread;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 use turmoil::Sim;
 
 use crate::node::{Machine, name};
+use crate::operator::Operator;
 use crate::story::Story;
 
-/// Number of faults per run.
-const FAULTS: usize = 8;
+/// Number of steps per run.
+const STEPS: usize = 12;
+/// Each seed draws one of these weights for each kind of step. Runs that lack some kinds repeat the others
+/// more often, and so reach rarer states.
+const WEIGHTS: [u32; 4] = [0, 1, 1, 4];
+/// Number of nodes that can replace a member.
+const SPARES: u64 = 3;
+/// Time between a request of the operator and the next step, in ms.
+const REQUEST_LEAD_MS: std::ops::Range<u64> = 0..60;
+/// Maximum time until a cluster without faults completes its replacements. A change that a fault has hit may
+/// first have to reach its timeout.
+const REPLACES_WITHIN: Duration = Duration::from_secs(120);
 /// Duration of a fault, and of the pause after it, in ms.
 const LASTS_MS: std::ops::Range<u64> = 50..3000;
 const CALM_MS: std::ops::Range<u64> = 10..3000;
@@ -32,6 +43,32 @@ const SLOW: Duration = Duration::from_millis(300);
 const PAUSE_EVERY: u32 = 2_000;
 const PAUSE: Duration = Duration::from_millis(600);
 
+/// A fault, or a request of the operator.
+#[derive(Clone, Copy)]
+enum Step {
+    Crash,
+    CrashAll,
+    Cut,
+    CutOneWay,
+    Hold,
+    Slow,
+    Handover,
+    Replace,
+}
+
+impl Step {
+    const ALL: [Self; 8] = [
+        Self::Crash,
+        Self::CrashAll,
+        Self::Cut,
+        Self::CutOneWay,
+        Self::Hold,
+        Self::Slow,
+        Self::Handover,
+        Self::Replace,
+    ];
+}
+
 /// Runs a simulation with three nodes for an even seed, or five for an odd one. With `pauses`, the process
 /// sometimes sleeps in real time.
 ///
@@ -41,8 +78,10 @@ pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
     mesarch_storage::turmoil_runtime::begin(seed);
     let story = Arc::new(Story::default());
     let members = if seed.is_multiple_of(2) { 3 } else { 5 };
-    let machine = |id| Arc::new(Machine::new(id, members, seed, story.clone()));
-    let machines: Vec<Arc<Machine>> = (1..=members).map(machine).collect();
+    let operator = Arc::new(Operator::new((1..=members).collect()));
+    let machine = |id| Arc::new(Machine::new(id, members, seed, story.clone(), operator.clone()));
+    let machines: Vec<Arc<Machine>> = (1..=members + SPARES).map(machine).collect();
+
     let mut sim = turmoil::Builder::new()
         .rng_seed(seed)
         .min_message_latency(Duration::from_micros(100))
@@ -54,10 +93,21 @@ pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
         let machine = machine.clone();
         sim.host(name(id), move || machine.clone().run());
     }
-    let mut scene =
-        Scene { sim, story: story.clone(), random: StdRng::seed_from_u64(seed), members, pauses, steps: 0 };
+
+    let mut scene = Scene {
+        sim,
+        story: story.clone(),
+        operator: operator.clone(),
+        random: StdRng::seed_from_u64(seed),
+        used: members,
+        spares: (members + 1..=members + SPARES).rev().collect(),
+        pauses,
+        steps: 0,
+    };
     let played = scene.play();
-    let histories: Vec<Vec<u64>> = machines.iter().map(|machine| machine.history()).collect();
+
+    let history = |id: u64| (id, machines[id as usize - 1].history());
+    let histories: Vec<_> = operator.voters().into_iter().map(history).collect();
     let checked = story.end(scene.sim.elapsed(), &histories);
     played.and(checked).map(|()| story.clone()).map_err(|why| format!("{why}\n{}", story.results()))
 }
@@ -65,36 +115,64 @@ pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
 struct Scene<'a> {
     sim: Sim<'a>,
     story: Arc<Story>,
+    operator: Arc<Operator>,
     random: StdRng,
-    members: u64,
+    /// Highest id of a node that is or was to be a member.
+    used: u64,
+    /// The nodes that can still replace a member, the next one last.
+    spares: Vec<u64>,
     pauses: bool,
     steps: u32,
 }
 
 impl Scene<'_> {
     fn play(&mut self) -> Result<(), String> {
+        let mix = Step::ALL.map(|step| (step, *WEIGHTS.choose(&mut self.random).unwrap()));
+
         self.serves()?;
-        for _ in 0..FAULTS {
-            let (nodes, rest) = self.split();
-            match self.random.random_range(0..6) {
-                0 => self.crash(&nodes)?,
-                1 => self.crash(&[nodes, rest].concat())?,
-                2 => self.cut(&nodes, &rest)?,
-                3 => self.cut_one_way(&nodes, &rest)?,
-                4 => self.hold(&nodes, &rest)?,
-                _ => self.slow()?,
-            }
-            self.pass(CALM_MS)?;
+        for _ in 0..STEPS {
+            // A mix may have no weight at all.
+            let drawn = mix.choose_weighted(&mut self.random, |(_, weight)| *weight);
+            self.take(drawn.map_or(Step::Crash, |(step, _)| *step))?;
         }
+
         self.serves()?;
+        self.wait_for("the replacements", REPLACES_WITHIN, |scene| scene.operator.is_done())?;
         self.story.close();
         self.run(SETTLES_WITHIN)
+    }
+
+    fn take(&mut self, step: Step) -> Result<(), String> {
+        let (nodes, rest) = self.split();
+        match step {
+            Step::Crash => self.crash(&nodes)?,
+            Step::CrashAll => self.crash(&[nodes, rest].concat())?,
+            Step::Cut => self.cut(&nodes, &rest)?,
+            Step::CutOneWay => self.cut_one_way(&nodes, &rest)?,
+            Step::Hold => self.hold(&nodes, &rest)?,
+            Step::Slow => self.slow()?,
+            Step::Handover => self.operator.request_handover(),
+            Step::Replace => self.replace(),
+        }
+
+        let is_request = matches!(step, Step::Handover | Step::Replace);
+        self.pass(if is_request { REQUEST_LEAD_MS } else { CALM_MS })
+    }
+
+    /// Asks to replace a random member, as long as there is a spare node.
+    fn replace(&mut self) {
+        let Some(new) = self.spares.pop() else { return };
+        let old = self.operator.voters().into_iter().choose(&mut self.random).unwrap();
+
+        self.record(&format!("node {new} is to replace node {old}"));
+        self.used = new;
+        self.operator.request_replacement(old, new);
     }
 
     /// Divides the nodes into two sides. The first side is a minority, and contains the leader in at least
     /// half of the cases, because faults of the leader have the largest effect.
     fn split(&mut self) -> (Vec<String>, Vec<String>) {
-        let mut nodes: Vec<String> = (1..=self.members).map(name).collect();
+        let mut nodes: Vec<String> = (1..=self.used).map(name).collect();
         nodes.shuffle(&mut self.random);
         if self.random.random_bool(0.5) {
             let leader = self.story.leader().map(name);
@@ -128,10 +206,19 @@ impl Scene<'_> {
     /// Waits until the cluster completes an operation.
     fn serves(&mut self) -> Result<(), String> {
         let before = self.story.answered();
-        let until = self.sim.elapsed() + SERVES_WITHIN;
-        while self.story.answered() == before {
+        self.wait_for("an operation", SERVES_WITHIN, |scene| scene.story.answered() > before)
+    }
+
+    fn wait_for(
+        &mut self,
+        what: &str,
+        within: Duration,
+        is_done: impl Fn(&Self) -> bool,
+    ) -> Result<(), String> {
+        let until = self.sim.elapsed() + within;
+        while !is_done(self) {
             if self.sim.elapsed() >= until {
-                return Err(format!("nothing is done for {} s", SERVES_WITHIN.as_secs()));
+                return Err(format!("waited {} s for {what}", within.as_secs()));
             }
             self.run(Duration::from_millis(10))?;
         }

@@ -1,9 +1,9 @@
 //! Simulation of consensus clusters: real Raft, gRPC and crash detector in a simulated network and virtual
 //! time.
 //!
-//! Each seed determines a sequence of crashes, partitions and late messages, and always produces the same
-//! run. There is one exception: `h2` remembers reset streams for a second of real time. If the process stops
-//! for that long, a few seeds (for example 8) produce another run.
+//! Each seed determines a mix of crashes, partitions, late messages, handovers and changes of members, and
+//! always produces the same run. There is one exception: `h2` remembers reset streams for a second of real
+//! time. If the process stops for that long, a few seeds produce another run.
 //!
 //! `cargo xtask turmoil` builds and runs the simulation. `MESARCH_TURMOIL_SEEDS` selects the seeds, for
 //! example `7` or `1..100`. `RUST_LOG=openraft=debug` shows the nodes' logs.
@@ -17,6 +17,7 @@
 
 mod faults;
 mod node;
+mod operator;
 #[path = "../one_process/support/register.rs"]
 mod register;
 mod story;

@@ -16,6 +16,7 @@ use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use tokio::time::sleep;
 
+use crate::operator::Operator;
 use crate::register::{History, Register, clock, command};
 use crate::story::Story;
 
@@ -30,6 +31,7 @@ const SNAPSHOT_EVERY: u64 = 100;
 /// The parts of a node that survive a crash.
 pub(crate) struct Machine {
     id: u64,
+    /// Number of the first members. Nodes with a higher id wait until they are added.
     members: u64,
     dir: TempDir,
     log: MemoryLog,
@@ -37,14 +39,20 @@ pub(crate) struct Machine {
     /// The numbers that the current process has applied.
     history: Mutex<History>,
     story: Arc<Story>,
+    operator: Arc<Operator>,
 }
 
 pub(crate) fn name(id: u64) -> String {
     format!("master-{id}")
 }
 
+pub(crate) fn info(id: u64) -> NodeInfo {
+    let address = format!("{}:{PORT}", name(id));
+    NodeInfo { raft: address.clone(), client: address }
+}
+
 impl Machine {
-    pub(crate) fn new(id: u64, members: u64, seed: u64, story: Arc<Story>) -> Self {
+    pub(crate) fn new(id: u64, members: u64, seed: u64, story: Arc<Story>, operator: Arc<Operator>) -> Self {
         Self {
             id,
             members,
@@ -53,6 +61,7 @@ impl Machine {
             random: Mutex::new(StdRng::seed_from_u64(seed ^ id)),
             history: Mutex::default(),
             story,
+            operator,
         }
     }
 
@@ -62,21 +71,28 @@ impl Machine {
     }
 
     fn options(&self) -> Options {
-        let info = |id| {
-            let address = format!("{}:{PORT}", name(id));
-            NodeInfo { raft: address.clone(), client: address }
-        };
         let listen = SocketAddr::from((Ipv4Addr::UNSPECIFIED, PORT));
         let mut options = Options::new(self.dir.path().into(), NodeId(self.id), listen, info(self.id));
         options.compaction = Compaction::every(SNAPSHOT_EVERY);
         options.reserve = Reserve { disk_bytes: 0, memory_bytes: 0, descriptors: 0 };
         let members = (1..=self.members).map(|id| (NodeId(id), info(id)));
-        options.bootstrap = Some(members.collect::<BTreeMap<_, _>>());
+        options.bootstrap = (self.id <= self.members).then(|| members.collect::<BTreeMap<_, _>>());
         options
     }
 
-    /// Runs the node from a start to a crash. If the node ends by itself, the run has failed.
+    /// Runs the node from a start to a crash. Only a node that the operator has replaced may end by itself.
     pub(crate) async fn run(self: Arc<Self>) -> turmoil::Result {
+        let Err(error) = self.clone().serve().await else { return Ok(()) };
+        let is_replaced = !self.operator.voters().contains(&self.id);
+        if !(is_replaced && error.to_string().contains("removed")) {
+            return Err(error);
+        }
+
+        self.story.record(&format!("node {} has learned of its removal", self.id));
+        Ok(())
+    }
+
+    async fn serve(self: Arc<Self>) -> turmoil::Result {
         let history = History::default();
         let machine = self.clone();
         *self.history.lock() = history.clone();
@@ -93,6 +109,7 @@ impl Machine {
             why = running.failed() => Err(format!("node {} ended: {why}", self.id).into()),
             () = self.write(&handle) => Ok(()),
             () = self.read(&handle, &history) => Ok(()),
+            () = self.operate(&handle) => Ok(()),
         }
     }
 
@@ -113,6 +130,16 @@ impl Machine {
                 Ok(place) => self.story.done(number, place),
                 Err(ProposalError::NotCommitted) => self.story.never(number),
                 Err(ProposalError::Unknown) => {}
+            }
+        }
+    }
+
+    async fn operate(&self, handle: &Handle<usize>) {
+        loop {
+            sleep(PAUSE).await;
+            let is_leader = handle.leadership().borrow().is_self;
+            if is_leader {
+                self.operator.step(handle, &self.story).await;
             }
         }
     }

@@ -108,15 +108,19 @@ impl Story {
         self.known().broken.push(what);
     }
 
-    /// Checks the complete record against the final content of each node.
-    pub(crate) fn end(&self, ended: Duration, histories: &[Vec<u64>]) -> Result<(), String> {
-        for (history, node) in histories.iter().zip(1..) {
-            if *history != histories[0] {
-                self.breaks(format!("node {node} has {} numbers, others than node 1", history.len()));
+    /// Checks the complete record against the final content of each member.
+    pub(crate) fn end(&self, ended: Duration, histories: &[(u64, Vec<u64>)]) -> Result<(), String> {
+        let (first_node, first) = &histories[0];
+        for (node, history) in histories {
+            if history != first {
+                self.breaks(format!(
+                    "node {node} has {} numbers, others than node {first_node}",
+                    history.len()
+                ));
             }
         }
         let mut places: BTreeMap<u64, usize> = BTreeMap::new();
-        for (place, number) in histories[0].iter().enumerate() {
+        for (place, number) in first.iter().enumerate() {
             if let Some(first) = places.insert(*number, place) {
                 self.breaks(format!("{number} is written at {first} and at {place}"));
             }
