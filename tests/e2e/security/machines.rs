@@ -15,14 +15,15 @@ use mesarch_proto::link::{CheckInRequest, WatchLeaderRequest, agent_link_client:
 use mesarch_proto::raft::{ClusterRequest, raft_client::RaftClient};
 use mesarch_proto::security::{ClusterKeys, Name, RecordRequest, machines_client::MachinesClient};
 use mesarch_proto::security::{JoinRequest, join_request::Machine};
-use mesarch_security::{Connector, Identity, SecurityMode};
+use mesarch_security::{Connector, Identity, JoinToken, SecurityMode};
 use mesarch_testkit::faulty_host::FaultyHost;
 use mesarch_testkit::secure::{admin_config, create_token};
-use mesarch_testkit::{Cluster, DEADLINE, Node, RawHttp, Settings, wait_for, wait_for_within};
+use mesarch_testkit::{Cluster, DEADLINE, Node, RawHttp, Settings, Timers, wait_for, wait_for_within};
 use rustix::process::Signal;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use super::{administer, agent_id, operate, run_as, secure};
@@ -115,6 +116,33 @@ async fn strangers() -> Result<()> {
     exits_with(&mut cluster.agents[0], 3, "token").await?;
     start_anew(&mut cluster, 0, &token)?;
     cluster.wait_until_ready().await
+}
+
+/// A leader that has lost its quorum may be replaced already, and so may not know a new token. A refusal
+/// would end the new machine.
+async fn refusal_without_quorum() -> Result<()> {
+    let cluster = Cluster::start(3, 0, Settings { timers: Timers::Production, ..secure() }).await?;
+    let mut token: JoinToken = administer(&cluster, &["join-token", "create", "agent"]).await?.parse()?;
+    token.id = token.id.chars().map(|_| '0').collect();
+    let identity = Identity::in_memory(MachineRole::Agent)?;
+    let request = JoinRequest {
+        names: vec!["localhost".to_owned()],
+        machine: Some(Machine::AgentNonce(vec![1; 16].into())),
+        ..JoinRequest::default()
+    };
+
+    let leader = cluster.wait_for_leader().await?;
+    let followers = || cluster.masters.iter().enumerate().filter(|(index, _)| *index != leader);
+    token.masters = vec![cluster.addresses()[leader].clone()];
+    followers().try_for_each(|(_, follower)| follower.pause())?;
+    let mut joining = std::pin::pin!(join::join(&identity, &token, &[], request));
+    let early = timeout(Duration::from_secs(1), &mut joining).await;
+    ensure!(early.is_err(), "the leader has answered alone: {early:?}");
+
+    followers().try_for_each(|(_, follower)| follower.resume())?;
+    let refusal = timeout(DEADLINE, joining).await?.err().context("the token is wrong")?;
+    ensure!(refusal.to_string().contains("the join token is wrong"), "{refusal}");
+    Ok(())
 }
 
 /// Browsers and `curl` check only the name, so an agent with the name of another machine could collect
@@ -620,6 +648,12 @@ async fn an_agent_has_a_share_of_the_requests() {
 #[ignore = "slow"]
 async fn the_tokens_of_ended_executors_have_one_limit_together() {
     ended_executors().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn only_a_leader_with_a_quorum_refuses_a_token() {
+    refusal_without_quorum().await.unwrap();
 }
 
 mod long {

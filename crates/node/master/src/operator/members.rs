@@ -50,7 +50,9 @@ impl MemberChange {
     ) -> Result<(), ApiError> {
         match &self {
             // Check before taking the lock, so that unauthorized callers cannot queue for it.
-            Self::Join(node, _) => Operator::at_leader(server, context).await?.check_admitted(*node)?,
+            Self::Join(node, _) => {
+                Operator::at_confirmed_leader(server, context).await?.check_admitted(*node)?
+            }
             _ => require_admin(&context.caller)?,
         }
 

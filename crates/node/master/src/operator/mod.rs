@@ -70,6 +70,22 @@ impl<'a> Operator<'a> {
         Ok(Self { server, context, leader: leader(server).await?, once: false })
     }
 
+    /// Same as [`at_leader`](Self::at_leader), for a request that may be answered without a commit. A quorum
+    /// confirms the leader first, because a replaced one would answer from an outdated state.
+    pub(crate) async fn at_confirmed_leader(
+        server: &'a ServerContext,
+        context: &'a RequestContext,
+    ) -> Result<Self, ApiError> {
+        let operator = Self::at_leader(server, context).await?;
+        operator.confirm().await?;
+        Ok(operator)
+    }
+
+    /// Fails unless a quorum confirms that this master still leads.
+    pub(crate) async fn confirm(&self) -> Result<(), ApiError> {
+        reads::ReadSource::Leader(self.leader.clone()).confirm(self.server).await
+    }
+
     /// If `once` is true, a change has no effect if an earlier request with the same id has made it.
     pub(crate) fn once(self, once: bool) -> Self {
         Self { once, ..self }
