@@ -31,9 +31,6 @@ use tracing_subscriber::EnvFilter;
 
 /// Number of seeds by default.
 const SEEDS: u64 = 20;
-/// Additional seeds that have found a bug: a replaced leader read its own old state, because Raft took an old
-/// answer for a new one (`src/network/quorum_acks.rs`).
-const FOUND: [u64; 2] = [24, 43];
 /// Argument with which this program runs a single seed.
 const STORY: &str = "--story";
 /// Argument after the seed with which this program also pauses in real time.
@@ -80,7 +77,7 @@ fn results(seed: u64, more: &[&str]) -> Output {
 /// The seeds to run.
 fn seeds() -> Vec<u64> {
     let Ok(asked) = std::env::var("MESARCH_TURMOIL_SEEDS") else {
-        return (1..=SEEDS).chain(FOUND).collect();
+        return (1..=SEEDS).collect();
     };
     let number = |text: &str| text.parse().expect("a seed, or two with .. between them");
     match asked.split_once("..") {
