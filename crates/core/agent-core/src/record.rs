@@ -161,7 +161,8 @@ pub enum Record {
     /// An executor run must end to make room for regular work.
     #[n(14)]
     Preempted(#[n(0)] Run, #[n(1)] Preemption),
-    /// The agent has followed an order that a leader sent after this entry. It exists from feature level 2 on.
+    /// The agent has followed an order that a leader sent after this entry. It exists from feature level 2
+    /// on.
     #[n(15)]
     Obeyed(#[n(0)] LogPosition),
 }

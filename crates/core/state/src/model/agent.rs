@@ -202,8 +202,8 @@ pub enum Excuse {
     /// The leader hears no agent at all, or has only just begun to hear some.
     #[n(3)]
     NoContact,
-    /// The masters refuse the agent, because it has obeyed log entries that they have lost. It does not become
-    /// unreachable.
+    /// The masters refuse the agent, because it has obeyed log entries that they have lost. It does not
+    /// become unreachable.
     #[n(4)]
     LostHistory,
 }

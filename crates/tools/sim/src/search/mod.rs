@@ -37,8 +37,8 @@ pub struct Bounds {
     pub failovers: u8,
     /// Crashes of the agent's process, which its executor survives.
     pub agent_restarts: u8,
-    /// If true, the executor and the scheduler subscribe, receive and exit without delay. That leaves far fewer
-    /// orders.
+    /// If true, the executor and the scheduler subscribe, receive and exit without delay. That leaves far
+    /// fewer orders.
     pub has_prompt_clients: bool,
 }
 
