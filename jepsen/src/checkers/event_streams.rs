@@ -35,13 +35,15 @@ pub(crate) struct TaskUpdate {
     pub(crate) timestamp: String,
 }
 
-/// What the subscriber of one master knows.
+/// The state of one master's current stream.
 #[derive(Default)]
 struct Stream<'a> {
+    /// The tasks that the stream has named so far.
     tasks: BTreeSet<&'a str>,
-    finished: BTreeSet<&'a TaskUpdate>,
-    /// The newest report that a task has finished.
-    finish: Option<&'a TaskUpdate>,
+    /// All reports so far that a task has finished.
+    finishes: BTreeSet<&'a TaskUpdate>,
+    /// The newest of these reports.
+    last_finish: Option<&'a TaskUpdate>,
     /// The events after that report.
     piece: Vec<&'a StreamEvent>,
 }
@@ -75,15 +77,16 @@ pub(crate) fn check(entries: &[Entry]) -> Vec<Anomaly> {
             StreamEvent::Updated(update) => update,
         };
 
-        if stream.tasks.insert(&update.task) {
+        let is_unknown = stream.tasks.insert(&update.task);
+        if is_unknown {
             report(format!("{update:?} is about a task that the stream has not added"));
         }
-        if update.reported != "TASK_FINISHED" || !stream.finished.insert(update) {
+        if update.reported != "TASK_FINISHED" || !stream.finishes.insert(update) {
             continue;
         }
 
         let piece = std::mem::take(&mut stream.piece);
-        if let Some(start) = stream.finish.replace(update) {
+        if let Some(start) = stream.last_finish.replace(update) {
             let (other, expected) = pieces.entry(start).or_insert_with(|| (master, piece.clone()));
             if let Some((seen, wanted)) = piece.iter().zip(&*expected).find(|(seen, wanted)| seen != wanted) {
                 report(format!("{seen:?} came where {other} had sent {wanted:?}"));
@@ -116,7 +119,8 @@ mod tests {
     fn parse(word: &str) -> StreamEvent {
         let (sign, task) = word.split_at(1);
         let update = |state: &str| {
-            let (task, state) = (task.to_owned(), state.to_owned());
+            let task = task.to_owned();
+            let state = state.to_owned();
             StreamEvent::Updated(TaskUpdate {
                 task,
                 reported: state.clone(),

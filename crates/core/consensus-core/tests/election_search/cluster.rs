@@ -17,7 +17,8 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(30);
 /// Time without a change after which a run with a leader ends. It is twice the longest time for which a
 /// follower waits for a silent leader.
 const QUIET_WITH_LEADER: Duration = Duration::from_secs(2);
-/// The same for a run without a leader. The longest pause after a failed election is 4 s.
+/// Time without a change after which a run without a leader ends. The longest pause after a failed election
+/// is 4 s.
 const QUIET_WITHOUT_LEADER: Duration = Duration::from_secs(5);
 /// Number of replication rounds by which both times are extended.
 const QUIET_ROUNDS: u32 = 8;
