@@ -242,8 +242,8 @@ fn run_campaign(arguments: &Arguments) -> bool {
         campaign.add(seed, report);
         if last_progress.elapsed() > PROGRESS_INTERVAL {
             last_progress = Instant::now();
-            let failed: usize = campaign.failures.values().map(Vec::len).sum();
-            eprintln!("{} of {} seeds, {failed} failed", campaign.seeds, arguments.seeds);
+            let failed: Vec<_> = campaign.failures.values().flatten().collect();
+            eprintln!("{} of {} seeds; failed so far: {failed:?}", campaign.seeds, arguments.seeds);
         }
     });
 

@@ -13,7 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesarch_state::{
     Command, Outcome, State,
     command::{ServiceAction, StackChange, StepStack},
-    model::{Task, stack::Stack},
+    model::{
+        Task,
+        stack::{Phase, Stack},
+    },
 };
 use mesarch_types::{Role, TaskId, TaskState, data::VolumeId};
 
@@ -101,14 +104,18 @@ impl Edit {
 fn target_of(stack: &Stack) -> StackFile {
     let staying = stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name));
     let definitions = staying.filter_map(|(name, service)| {
-        let spec = stack.spec(name, service.next.or(service.revision)?)?;
-        let mounts = Program::of(&spec.template.task)?.mounts;
-        Some((
-            name.clone(),
-            Definition { replicas: service.replicas, replicas_share_data: spec.replicas_share_data, mounts },
-        ))
+        Some((name.clone(), definition_in(stack, name, service.next.or(service.revision)?)?))
     });
     definitions.collect()
+}
+
+fn definition_in(stack: &Stack, service: &str, revision: u32) -> Option<Definition> {
+    let spec = stack.spec(service, revision)?;
+    Some(Definition {
+        replicas: stack.services.get(service)?.replicas,
+        replicas_share_data: spec.replicas_share_data,
+        mounts: Program::of(&spec.template.task)?.mounts,
+    })
 }
 
 fn declares_sharing(stack: &Stack, task: &TaskId) -> bool {
@@ -256,10 +263,24 @@ impl Consents {
         }
     }
 
-    /// An automatic rollback may drop a mount, unless the service gets other data for it.
+    /// An automatic rollback may drop a mount, unless the service gets other data for it. If a migration in
+    /// one slot prevents the rollback of the service, the other slots still return to their own revisions.
     fn rolled_back(&mut self, stack: &Stack, service: &str) {
-        let Some(mut target) = self.history.last().map(|edit| edit.target.clone()) else { return };
-        let Some(earlier) = target_of(stack).remove(service) else { return };
+        let Some(failed) = self.history.last().map(|edit| edit.target.clone()) else { return };
+        let Some(target) = target_of(stack).remove(service) else { return };
+
+        let record = &stack.services[service];
+        if record.rollout.phase == Phase::Failed {
+            let revisions: BTreeSet<u32> = record.slots.values().filter_map(|slot| slot.revision).collect();
+            for own in revisions.into_iter().filter_map(|revision| definition_in(stack, service, revision)) {
+                self.returned(failed.clone(), service, own);
+            }
+        }
+        self.returned(failed, service, target);
+    }
+
+    /// Records the edit that gives a service of the failed file an earlier definition.
+    fn returned(&mut self, mut target: StackFile, service: &str, earlier: Definition) {
         let Some(failed) = target.insert(service.to_owned(), earlier.clone()) else { return };
 
         let mut gained = earlier.mounts;

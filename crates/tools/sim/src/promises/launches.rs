@@ -289,7 +289,10 @@ fn comes_later(snapshot: &Snapshot<'_>, offer: &Offer, slot: &SlotFacts<'_>) -> 
         return false;
     }
 
-    slot.is_owed || snapshot.priority(offer.role.top_level()) < snapshot.priority(slot.team())
+    // Guarantees come before priorities.
+    let team = offer.role.top_level();
+    let has_guarantee_left = snapshot.unused_guarantees(|other| other == team) > 0;
+    slot.is_owed || (snapshot.priority(team) < snapshot.priority(slot.team()) && !has_guarantee_left)
 }
 
 /// Checks whether a launch has used a suspect offer, and has left its slot without room.

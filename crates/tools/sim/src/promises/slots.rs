@@ -215,6 +215,17 @@ pub(super) fn obstacle_in_offers<'a>(
     cpus: i64,
     holds: &[&Hold<'a>],
 ) -> Option<&'static str> {
+    if !snapshot.guarantees_allow(team, cpus + snapshot.offered_cpus(), holds) {
+        Some(OFFERS_LEAVE_HEADROOM)
+    } else if has_hung_framework(snapshot) {
+        Some(HUNG_FRAMEWORKS_DELAY_LITTLE)
+    } else {
+        None
+    }
+}
+
+/// Returns true if a framework that does not answer has offers.
+pub(super) fn has_hung_framework(snapshot: &Snapshot<'_>) -> bool {
     let world = snapshot.world;
     let keeps_offers = |scheduler: &Scheduler| match &scheduler.backlog {
         Some(backlog) => backlog.work.answer == OfferAnswer::Keep && !scheduler.has_exited,
@@ -229,14 +240,7 @@ pub(super) fn obstacle_in_offers<'a>(
         let mut hoarding = world.master.leader.iter().flat_map(|leader| leader.hoarding_ids());
         keeps_offers(scheduler) && (!framework.offers.is_empty() || hoarding.any(|id| *id == framework.id))
     };
-
-    if !snapshot.guarantees_allow(team, cpus + snapshot.offered_cpus(), holds) {
-        Some(OFFERS_LEAVE_HEADROOM)
-    } else if world.schedulers.iter().any(is_in_the_way) {
-        Some(HUNG_FRAMEWORKS_DELAY_LITTLE)
-    } else {
-        None
-    }
+    world.schedulers.iter().any(is_in_the_way)
 }
 
 /// Returns true if another slot of the same stack lacks room or quota.

@@ -303,7 +303,7 @@ impl<'a> Snapshot<'a> {
         is_in_the_way && spare >= hold.cpus()
     }
 
-    fn unused_guarantees(&self, counts: impl Fn(&str) -> bool) -> i64 {
+    pub(super) fn unused_guarantees(&self, counts: impl Fn(&str) -> bool) -> i64 {
         let mut unused = 0;
         for quota in self.state.quotas().filter(|quota| counts(quota.role().as_str())) {
             let guarantee = quota.guarantees().get("cpus").0;

@@ -9,7 +9,7 @@ use super::{
     Deadlines,
     backfill::time_until_start,
     room::Size,
-    slots::{is_stated_delay, obstacle_in_offers},
+    slots::{HUNG_FRAMEWORKS_DELAY_LITTLE, has_hung_framework, is_stated_delay, obstacle_in_offers},
     snapshot::{AgentFacts, Hold, Occupant, Snapshot},
 };
 use crate::scenario::{OfferAnswer, Work};
@@ -234,6 +234,7 @@ fn check_end_of_hold(snapshot: &Snapshot<'_>, hold: &Hold<'_>, deadlines: &mut D
     {
         let waited_seconds = hold.since.saturating_sub(hold.waits_since).0 / 1000;
         let circumstances = (hold.since, snapshot.world.promises.last_disturbance);
-        deadlines.expect(HOLD_ENDS, (3 * waited_seconds).max(180), hold.framework, circumstances);
+        let promise = if has_hung_framework(snapshot) { HUNG_FRAMEWORKS_DELAY_LITTLE } else { HOLD_ENDS };
+        deadlines.expect(promise, (3 * waited_seconds).max(180), hold.framework, circumstances);
     }
 }
