@@ -54,8 +54,6 @@ impl Operator<'_> {
             return Err(invalid(format!("names: must be 1 to {NAMES_MAX} host names or IP addresses")).into());
         }
 
-        // A replaced leader would refuse a new token, and certify a revoked agent.
-        self.confirm().await?;
         let security = self.server.newest().state.security().clone();
         let authority = match &security.authority {
             Some(authority) if self.server.keys.mode != SecurityMode::Off => authority.clone(),

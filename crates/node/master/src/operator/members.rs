@@ -50,9 +50,7 @@ impl MemberChange {
     ) -> Result<(), ApiError> {
         match &self {
             // Check before taking the lock, so that unauthorized callers cannot queue for it.
-            Self::Join(node, _) => {
-                Operator::at_confirmed_leader(server, context).await?.check_admitted(*node)?
-            }
+            Self::Join(node, _) => Operator::at_leader(server, context).await?.check_admitted(*node)?,
             _ => require_admin(&context.caller)?,
         }
 
@@ -230,7 +228,8 @@ pub(crate) async fn transfer_leader(
         return Err(ApiError::Conflict(format!("master {to} is not healthy; choose another one")));
     }
 
-    let operator = Operator::at_leader(server, context).await?;
+    // A confirmation waits for the state machine, and a slow one is a reason for a transfer.
+    let operator = Operator { server, context, leader: leader(server).await?, once: false };
     if to == Some(NodeId(server.options.node_id())) {
         return Ok(());
     }

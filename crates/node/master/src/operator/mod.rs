@@ -62,28 +62,17 @@ pub(crate) struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    /// Fails if this master does not lead. Waits for a short time if there is no leader.
+    /// Fails unless a quorum confirms that this master leads. Waits for a short time if there is no leader.
+    ///
+    /// Many answers need no commit, such as "not found" or a plan. A replaced leader would give them from an
+    /// outdated state.
     pub(crate) async fn at_leader(
         server: &'a ServerContext,
         context: &'a RequestContext,
     ) -> Result<Self, ApiError> {
-        Ok(Self { server, context, leader: leader(server).await?, once: false })
-    }
-
-    /// Same as [`at_leader`](Self::at_leader), for a request that may be answered without a commit. A quorum
-    /// confirms the leader first, because a replaced one would answer from an outdated state.
-    pub(crate) async fn at_confirmed_leader(
-        server: &'a ServerContext,
-        context: &'a RequestContext,
-    ) -> Result<Self, ApiError> {
-        let operator = Self::at_leader(server, context).await?;
-        operator.confirm().await?;
-        Ok(operator)
-    }
-
-    /// Fails unless a quorum confirms that this master still leads.
-    pub(crate) async fn confirm(&self) -> Result<(), ApiError> {
-        reads::ReadSource::Leader(self.leader.clone()).confirm(self.server).await
+        let leader = leader(server).await?;
+        reads::ReadSource::Leader(leader.clone()).confirm(server).await?;
+        Ok(Self { server, context, leader, once: false })
     }
 
     /// If `once` is true, a change has no effect if an earlier request with the same id has made it.

@@ -70,16 +70,16 @@ pub(crate) async fn execute(
         return Ok(Reply::State(read));
     }
 
-    let Some(leader) = source.leader().cloned() else {
+    let Some(leader) = source.leader() else {
         let name = kind.as_str_name();
         let reason = format!("consistency=stale: only supported for reads of the state, not for {name}");
         return Err(invalid(reason).into());
     };
 
-    if let Some(response) = about_server(server, &leader, &call, kind)? {
+    if let Some(response) = about_server(server, leader, &call, kind)? {
         return Ok(Reply::Message(Box::new(response)));
     }
-    change(&Operator { server, context, leader, once: false }, call, kind).await
+    change(&Operator::at_leader(server, context).await?, call, kind).await
 }
 
 /// Returns the read of the state that a call asks for.

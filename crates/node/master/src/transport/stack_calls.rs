@@ -49,7 +49,7 @@ pub(super) async fn plan(
     request: Bytes,
 ) -> Result<StackPlan, ApiError> {
     let _permit = server.stack_requests.acquire(context.caller.name()).await?;
-    let operator = Operator::at_confirmed_leader(server, context).await?;
+    let operator = Operator::at_leader(server, context).await?;
     unknown_fields::check(PLAN_REQUEST, request.clone()).await?;
     operator.plan_stack(decode(request, SERVICES_OF_PLAN)?).await
 }

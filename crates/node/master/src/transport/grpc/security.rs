@@ -337,7 +337,6 @@ impl Security for Service {
     async fn list_audit(&self, request: Request<ListAuditRequest>) -> Reply<ListAuditReply> {
         self.operate(request, async |operator, request| {
             let limit = if request.limit == 0 { usize::MAX } else { request.limit as usize };
-            operator.confirm().await?;
             let records = operator.audit_trail(&request.search, limit)?;
             Ok(ListAuditReply { records: records.iter().map(|record| audit_record(record)).collect() })
         })

@@ -56,7 +56,7 @@ async fn list_volumes(Calls { server }: Calls, request: Request<Bytes>) -> Resul
     let copies = async {
         let _permit = server.stack_requests.acquire(context.caller.name()).await?;
         let request = Message::decode(bytes).map_err(invalid)?;
-        Operator::at_confirmed_leader(&server, &context).await?.list_volumes(request).await
+        Operator::at_leader(&server, &context).await?.list_volumes(request).await
     };
     respond(copies.await.map(|copies| copies.encode_to_vec().into()))
 }

@@ -196,7 +196,7 @@ async fn audit_trail(
         None => usize::MAX,
     };
 
-    let records = Operator::at_confirmed_leader(server, context)
+    let records = Operator::at_leader(server, context)
         .await?
         .audit_trail(query.get("search").unwrap_or_default(), limit)?;
     let records: Vec<_> = records.iter().map(|record| audit_record_json(record)).collect();
