@@ -106,9 +106,9 @@ pub(crate) fn play(seed: u64, pauses: bool) -> Result<Arc<Story>, String> {
     };
     let played = scene.play();
 
-    let history = |id: u64| (id, machines[id as usize - 1].history());
-    let histories: Vec<_> = operator.voters().into_iter().map(history).collect();
-    let checked = story.end(scene.sim.elapsed(), &histories);
+    let content = |id: u64| (id, machines[id as usize - 1].content());
+    let contents: Vec<_> = operator.voters().into_iter().map(content).collect();
+    let checked = story.end(scene.sim.elapsed(), &contents);
     played.and(checked).map(|()| story.clone()).map_err(|why| format!("{why}\n{}", story.results()))
 }
 

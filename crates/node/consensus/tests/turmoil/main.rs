@@ -1,5 +1,5 @@
-//! Simulation of consensus clusters: real Raft, gRPC and crash detector in a simulated network and virtual
-//! time.
+//! Simulation of consensus clusters: real Raft, gRPC, crash detector and state machine in a simulated network
+//! and virtual time.
 //!
 //! Each seed determines a mix of crashes, partitions, late messages, handovers and changes of members, and
 //! always produces the same run. There is one exception: `h2` remembers reset streams for a second of real
@@ -15,11 +15,12 @@
 #![allow(clippy::unwrap_used, reason = "in a test a panic is the report")]
 #![allow(clippy::print_stdout, reason = "this program reports its results itself, without a test harness")]
 
+#[path = "../../../../core/state/tests/integration/support/mod.rs"]
+mod commands;
 mod faults;
 mod node;
 mod operator;
-#[path = "../one_process/support/register.rs"]
-mod register;
+mod replica;
 mod story;
 
 use std::process::{Command, ExitCode, Output, Stdio};

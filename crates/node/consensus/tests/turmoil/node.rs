@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use crate::operator::Operator;
-use crate::register::{History, Register, clock, command};
+use crate::replica::{Content, Proposer, Replica, clock};
 use crate::story::Story;
 
 const PORT: u16 = 5052;
@@ -36,8 +36,8 @@ pub(crate) struct Machine {
     dir: TempDir,
     log: MemoryLog,
     random: Mutex<StdRng>,
-    /// The numbers that the current process has applied.
-    history: Mutex<History>,
+    /// The state machine of the current process.
+    replica: Mutex<Replica>,
     story: Arc<Story>,
     operator: Arc<Operator>,
 }
@@ -59,15 +59,14 @@ impl Machine {
             dir: tempfile::tempdir().unwrap(),
             log: MemoryLog::default(),
             random: Mutex::new(StdRng::seed_from_u64(seed ^ id)),
-            history: Mutex::default(),
+            replica: Mutex::default(),
             story,
             operator,
         }
     }
 
-    pub(crate) fn history(&self) -> Vec<u64> {
-        let history = self.history.lock().clone();
-        history.lock().clone()
+    pub(crate) fn content(&self) -> Content {
+        self.replica.lock().0.lock().clone()
     }
 
     fn options(&self) -> Options {
@@ -93,27 +92,27 @@ impl Machine {
     }
 
     async fn serve(self: Arc<Self>) -> turmoil::Result {
-        let history = History::default();
+        let replica = Replica::default();
         let machine = self.clone();
-        *self.history.lock() = history.clone();
+        *self.replica.lock() = replica.clone();
         let open = move |_: &Path| -> Result<Box<dyn LogBackend>, DiskError> {
             // The crash has lost the unsynced changes, except for a random number of the first ones.
             machine.log.sync_some(|unsynced| machine.random.lock().random_range(0..=unsynced));
             Ok(Box::new(machine.log.clone()))
         };
         let deps = Deps { disk: Some(Box::new(open)), ..Deps::new(clock()) };
-        let (handle, running) =
-            Consensus::start(self.options(), Register(history.clone(), Arc::default()), deps).await?;
+        let (handle, running) = Consensus::start(self.options(), replica.clone(), deps).await?;
         self.story.record(&format!("node {} runs", self.id));
         tokio::select! {
             why = running.failed() => Err(format!("node {} ended: {why}", self.id).into()),
-            () = self.write(&handle) => Ok(()),
-            () = self.read(&handle, &history) => Ok(()),
+            () = self.write(&handle, &replica) => Ok(()),
+            () = self.read(&handle, &replica) => Ok(()),
             () = self.operate(&handle) => Ok(()),
         }
     }
 
-    async fn write(&self, handle: &Handle<usize>) {
+    async fn write(&self, handle: &Handle<usize>, replica: &Replica) {
+        let mut proposer = Proposer::new(self.random.lock().random());
         loop {
             sleep(PAUSE).await;
             let now = handle.leadership().borrow().clone();
@@ -122,7 +121,9 @@ impl Machine {
             }
             self.story.leads(now.term, self.id);
             let number = self.story.number();
-            let Ok(ticket) = handle.propose(now.term, command(number)).await else {
+            let state = replica.0.lock().state.clone();
+            let command = proposer.next(number, state, now.term, self.random.lock().random());
+            let Ok(ticket) = handle.propose(now.term, command).await else {
                 self.story.never(number);
                 continue;
             };
@@ -144,12 +145,12 @@ impl Machine {
         }
     }
 
-    async fn read(&self, handle: &Handle<usize>, history: &History) {
+    async fn read(&self, handle: &Handle<usize>, replica: &Replica) {
         loop {
             sleep(READ_EVERY).await;
             let before = self.story.answered();
             if handle.read_barrier().await.is_ok() {
-                self.story.read(self.id, before, &history.lock());
+                self.story.read(self.id, before, &replica.0.lock().numbers);
             }
         }
     }

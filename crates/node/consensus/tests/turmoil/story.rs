@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::replica::Content;
+
 /// Record of a simulation, shared by all nodes. The nodes themselves never read it.
 #[derive(Default)]
 pub(crate) struct Story(Mutex<Known>);
@@ -26,6 +28,8 @@ struct Known {
     is_over: bool,
     results: String,
     ended: Duration,
+    /// Number of tasks in the final state.
+    tasks: usize,
 }
 
 impl Story {
@@ -109,18 +113,22 @@ impl Story {
     }
 
     /// Checks the complete record against the final content of each member.
-    pub(crate) fn end(&self, ended: Duration, histories: &[(u64, Vec<u64>)]) -> Result<(), String> {
-        let (first_node, first) = &histories[0];
-        for (node, history) in histories {
-            if history != first {
-                self.breaks(format!(
-                    "node {node} has {} numbers, others than node {first_node}",
-                    history.len()
-                ));
+    pub(crate) fn end(&self, ended: Duration, contents: &[(u64, Content)]) -> Result<(), String> {
+        let (first_node, first) = &contents[0];
+        for (node, content) in contents {
+            if content.numbers != first.numbers {
+                let count = content.numbers.len();
+                self.breaks(format!("node {node} has {count} numbers, others than node {first_node}"));
+            } else if content.state.digest() != first.state.digest() {
+                self.breaks(format!("node {node} has another state than node {first_node}"));
+            }
+            if let Err(violation) = mesarch_state::check(&content.state) {
+                self.breaks(format!("the state of node {node} is invalid: {violation:?}"));
             }
         }
+
         let mut places: BTreeMap<u64, usize> = BTreeMap::new();
-        for (place, number) in first.iter().enumerate() {
+        for (place, number) in first.numbers.iter().enumerate() {
             if let Some(first) = places.insert(*number, place) {
                 self.breaks(format!("{number} is written at {first} and at {place}"));
             }
@@ -137,6 +145,7 @@ impl Story {
         }
         let mut known = self.known();
         known.ended = ended;
+        known.tasks = first.state.tasks().count();
         if known.broken.is_empty() { Ok(()) } else { Err(known.broken.join("; ")) }
     }
 
@@ -147,12 +156,13 @@ impl Story {
     pub(crate) fn summary(&self) -> String {
         let known = self.known();
         format!(
-            "{:.0} s, {} terms with a leader, {} numbers written, {} refused, {} reads",
+            "{:.0} s, {} terms with a leader, {} commands committed, {} refused, {} reads, {} tasks at the end",
             known.ended.as_secs_f64(),
             known.leaders.len(),
             known.done.len(),
             known.never.len(),
-            known.reads
+            known.reads,
+            known.tasks
         )
     }
 }
