@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use mesarch_client::operator::Operator;
+use mesarch_client::{MachineRole, operator::Operator};
 use mesarch_testkit::{Cluster, Host, Settings, Timers, wait_for_within};
 use rand::{SeedableRng, rngs::StdRng};
 use serde_json::Value;
@@ -103,7 +103,11 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     } else {
         None
     };
-    let disks = if plan.nemesis.breaks_disks() { Some(Disks::mount(plan.masters)?) } else { None };
+    let disks = if plan.nemesis.breaks_disks() {
+        Some(Disks::mount(MachineRole::Master, plan.masters)?)
+    } else {
+        None
+    };
 
     let mut hosts = network.as_ref().map(Network::hosts).unwrap_or_default();
     let spare_hosts = hosts.split_off(hosts.len().min(plan.masters + plan.agents));
@@ -120,6 +124,8 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         Nemesis::HungVolume => Some(AgentDisks::plain(plan.agents)?),
         _ => None,
     };
+    let simulated_agent_disks =
+        if has_machines { Some(Disks::mount(MachineRole::Agent, plan.agents)?) } else { None };
     let faulty_hosts = if plan.nemesis.needs_faulty_hosts() {
         Some(FaultyHosts::build(plan.masters, plan.agents)?)
     } else {
@@ -134,10 +140,15 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     };
 
     // Start the cluster.
+    let agent_dirs = match (&agent_disks, &simulated_agent_disks) {
+        (Some(disks), _) => disks.folders(),
+        (None, Some(disks)) => disks.folders(),
+        (None, None) => Vec::new(),
+    };
     let mut settings = Settings {
         node_environment: faulty_hosts.as_ref().map(FaultyHosts::environment).unwrap_or_default(),
         master_dirs: disks.as_ref().map(Disks::folders).unwrap_or_default(),
-        agent_dirs: agent_disks.as_ref().map(AgentDisks::folders).unwrap_or_default(),
+        agent_dirs,
         ..settings(&plan, hosts)
     };
     settings.node_flags.extend(engines.iter().flat_map(Engines::flags));
@@ -194,6 +205,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
         network: network.as_ref(),
         disks: disks.as_ref(),
         agent_disks: agent_disks.as_ref(),
+        simulated_agent_disks: simulated_agent_disks.as_ref(),
         hosts: faulty_hosts.as_ref(),
         dns: dns.as_ref(),
         workload: plan.workload,
@@ -255,7 +267,7 @@ pub(crate) async fn run(plan: Plan) -> anyhow::Result<Verdict> {
     let mut kept = vec![file.clone(), file.with_extension("html")];
     if !anomalies.is_empty() {
         let folder = cluster.keep_files().to_owned();
-        if let Some(disks) = &disks {
+        for disks in disks.iter().chain(&simulated_agent_disks) {
             disks.save(&folder)?;
         }
         if let Some(disks) = &agent_disks {

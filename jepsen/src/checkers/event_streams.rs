@@ -21,6 +21,8 @@ pub(crate) enum StreamEvent {
     Added { task: String },
     /// TASK_UPDATED.
     Updated(TaskUpdate),
+    /// Bytes that are no record of RecordIO with JSON. The subscriber then ends the stream.
+    Unreadable { error: String },
 }
 
 /// Content of the event TASK_UPDATED.
@@ -48,7 +50,8 @@ struct Stream<'a> {
     piece: Vec<&'a StreamEvent>,
 }
 
-/// Returns an anomaly for each update of an unknown task, and for each piece in which two streams differ.
+/// Returns an anomaly for each unreadable record, each update of an unknown task, and each piece in which two
+/// streams differ.
 pub(crate) fn check(entries: &[Entry]) -> Vec<Anomaly> {
     let mut anomalies = Vec::new();
     let mut streams: BTreeMap<&str, Stream<'_>> = BTreeMap::new();
@@ -72,6 +75,10 @@ pub(crate) fn check(entries: &[Entry]) -> Vec<Anomaly> {
             }
             StreamEvent::Added { task } => {
                 stream.tasks.insert(task);
+                continue;
+            }
+            StreamEvent::Unreadable { error } => {
+                report(format!("a record cannot be read: {error}"));
                 continue;
             }
             StreamEvent::Updated(update) => update,

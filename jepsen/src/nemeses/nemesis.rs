@@ -96,7 +96,8 @@ pub(crate) enum Nemesis {
     OneWayFirewalls,
     /// Late, duplicated and reordered packets between nodes
     Disorder,
-    /// Reboot of an agent's machine, which ends all processes on it
+    /// Power loss of an agent's machine, which ends all processes on it and loses the data that they have not
+    /// synced
     RebootAgent,
     /// Power loss of a master, which loses all data that it has not synced
     PowerLoss,
@@ -317,9 +318,9 @@ impl Nemesis {
         matches!(self, Nemesis::RotateCa | Nemesis::RevokeAgent | Nemesis::Security)
     }
 
-    /// Returns true if the fault needs a simulated machine for each agent, which can reboot.
+    /// Returns true if the fault needs a simulated machine for each agent, which can lose power and reboot.
     pub(crate) fn reboots(self) -> bool {
-        matches!(self, Nemesis::RebootAgent | Nemesis::AgentPowerLoss | Nemesis::Mix)
+        matches!(self, Nemesis::RebootAgent | Nemesis::AgentPowerLoss | Nemesis::Mix | Nemesis::Overlap)
     }
 
     /// Returns true if the fault needs a private network and its own mounts.
@@ -549,7 +550,7 @@ impl Nemesis {
             Nemesis::RefuseLeader => context.refuse(leader, random).await,
             Nemesis::OneWayFirewalls => context.block_one_way(leader, follower, random).await,
             Nemesis::Disorder => context.disorder(random).await,
-            Nemesis::RebootAgent => context.reboot_agent(agent).await,
+            Nemesis::RebootAgent => context.reboot_agent(agent, random).await,
             Nemesis::PowerLoss => {
                 let master = if random.random_bool(0.5) { leader } else { follower };
                 context.lose_power(&[master], random).await

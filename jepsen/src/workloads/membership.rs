@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use mesarch_client::{Access, MachineRole};
-use mesarch_testkit::{Cluster, Host, Spares};
+use mesarch_testkit::{Cluster, Host, SpareMaster, Spares};
 use serde_json::{Value, json};
 use tokio::{
     sync::{Notify, watch},
@@ -103,7 +103,7 @@ impl Operator {
             // A master with a token adds itself.
             let remaining = if flags.is_empty() { steps } else { &steps[1..] };
             for step in remaining {
-                if !self.apply_step(*step, spare.number as u64, &spare.member).await? {
+                if !self.apply_step(*step, &spare).await? {
                     return Ok(());
                 }
                 sleep(PAUSE).await;
@@ -147,11 +147,12 @@ impl Operator {
         Some(flags)
     }
 
-    /// Repeats a membership change until it succeeds. Returns false if it does not within [`STEP_WITHIN`].
-    async fn apply_step(&self, step: Step, node: u64, member: &str) -> anyhow::Result<bool> {
+    /// Repeats a membership change until it succeeds or is pointless. Returns false after [`STEP_WITHIN`].
+    async fn apply_step(&self, step: Step, spare: &SpareMaster) -> anyhow::Result<bool> {
+        let node = spare.number as u64;
         let number = node.to_string();
         let words = match step {
-            Step::Add => vec!["add", member, CATCH_UP],
+            Step::Add => vec!["add", &spare.member, CATCH_UP],
             Step::Promote => vec!["promote", &number],
             Step::Remove => vec!["remove", &number],
         };
@@ -171,6 +172,11 @@ impl Operator {
                 return Ok(true);
             }
             self.recorder.record(Kind::Unknown, event.clone());
+
+            // Tokens also expire by the time of day, so a leader whose clock is ahead refuses a new one.
+            if step == Step::Promote && spare.node.log().contains("the join token has expired") {
+                return Ok(true);
+            }
             sleep(PAUSE).await;
         }
 

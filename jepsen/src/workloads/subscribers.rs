@@ -43,12 +43,18 @@ async fn follow(access: &Access, master: &str, recorder: &Recorder) -> anyhow::R
     let head = client::request(access, &mut connection, "/api/v1?consistency=stale", call).await?;
     ensure!(head.status == 200, "the subscription is refused");
 
+    let record = |event| recorder.record(Kind::Info, Event::Streamed { master: master.to_owned(), event });
     let mut unread = Vec::new();
     while let Some(chunk) = connection.read_chunk().await? {
         unread.extend(chunk);
-        while let Some(record) = take_record(&mut unread)? {
-            if let Some(event) = parse(&record) {
-                recorder.record(Kind::Info, Event::Streamed { master: master.to_owned(), event });
+        while let Some(taken) = take_record(&mut unread).transpose() {
+            match taken.map(|json| parse(&json)) {
+                Ok(Some(event)) => record(event),
+                Ok(None) => {}
+                Err(error) => {
+                    record(StreamEvent::Unreadable { error: error.to_string() });
+                    return Err(error);
+                }
             }
         }
     }

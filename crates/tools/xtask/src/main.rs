@@ -112,13 +112,13 @@ enum Command {
     },
     /// Checks that the chaos suite detects known bugs.
     ///
-    /// Enables one known bug after the other and runs the chaos suite until it detects the bug. Prints a
+    /// Enables one known bug after the other, and counts the runs of the chaos suite that detect it. Prints a
     /// Markdown table.
     SelfTest {
         /// Test only this bug, named as in `mesarch-jepsen --fault`.
         #[arg(long, value_name = "NAME")]
         only: Option<String>,
-        /// Maximum number of seeds per bug.
+        /// Number of runs per bug.
         #[arg(long, default_value_t = self_test::SEEDS, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
     },

@@ -3,7 +3,6 @@
 
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 
@@ -13,7 +12,7 @@ use crate::steps::{cargo, root, say};
 /// Target folder for the program with the known bugs. It is separate, so that no other build can be confused
 /// with it.
 pub(crate) const TARGET: &str = "target/faults";
-/// Default for the maximum number of seeds per bug.
+/// Default for the number of runs per bug.
 pub(crate) const SEEDS: u64 = 5;
 /// Default duration of a run, in seconds.
 const SECONDS: u64 = 15;
@@ -74,13 +73,12 @@ const BUGS: [Bug; 19] = [
 
 /// Result of the runs for one bug.
 struct Hunt {
-    /// Seed of the run that detected the bug, and the first anomaly of this run.
-    caught: Option<(u64, String)>,
+    /// The first anomaly of each run that detected the bug.
+    anomalies: Vec<String>,
     runs: u64,
-    took: Duration,
 }
 
-/// Builds both programs, tests the bugs with up to `seeds` seeds each, and prints a Markdown table.
+/// Builds both programs, tests the bugs with `seeds` seeds each, and prints a Markdown table.
 ///
 /// With `only`, a single bug is tested.
 pub(crate) fn self_test(only: Option<&str>, seeds: u64) -> Result<ExitCode> {
@@ -89,31 +87,21 @@ pub(crate) fn self_test(only: Option<&str>, seeds: u64) -> Result<ExitCode> {
 
     packages::install()?;
     say("self-test: building the chaos suite, and a mesarch with known bugs")?;
-    built(&["build", "--release", "--workspace", "--bins"])?;
-    built(&[
-        "build",
-        "--release",
-        "--workspace",
-        "--bins",
-        "--features",
-        "mesarch/faults",
-        "--target-dir",
-        TARGET,
-    ])?;
+    built(&["build", "--workspace", "--bins"])?;
+    built(&["build", "--workspace", "--bins", "--features", "mesarch/faults", "--target-dir", TARGET])?;
+
     let mut rows = Vec::new();
     let mut good = true;
     for bug in bugs {
         let hunt = hunt(bug, seeds)?;
         // The control run without a bug must be clean. It shows that the bugs cause the anomalies of the
         // other runs.
-        let is_good = hunt.caught.is_some() != bug.fault.is_empty();
+        let is_good = hunt.anomalies.is_empty() == bug.fault.is_empty();
         good &= is_good;
         rows.push(row(bug, &hunt));
         say(&format!("self-test: {}", rows.last().map_or("", String::as_str)))?;
     }
-    say(
-        "| bug | workload | nemesis | caught by seed | runs | s | the first anomaly |\n|---|---|---|---|---|---|---|",
-    )?;
+    say("| bug | workload | nemesis | runs with an anomaly | first anomaly |\n|---|---|---|---|---|")?;
     rows.iter().try_for_each(|row| say(row))?;
     say(if good { "self-test: good" } else { "self-test: FAILED" })?;
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::FAILURE })
@@ -129,17 +117,14 @@ fn built(arguments: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Runs the chaos suite with one seed after the other until a run detects the bug.
+/// Runs the chaos suite with each seed, also after a detection: the share of detections shows how many clean
+/// runs it takes to rule such a bug out.
 fn hunt(bug: &Bug, seeds: u64) -> Result<Hunt> {
-    let started = Instant::now();
-    // One control run is enough.
-    let seeds = if bug.fault.is_empty() { 1 } else { seeds };
+    let mut anomalies = Vec::new();
     for seed in 1..=seeds {
-        if let Some(anomaly) = run(bug, seed)? {
-            return Ok(Hunt { caught: Some((seed, anomaly)), runs: seed, took: started.elapsed() });
-        }
+        anomalies.extend(run(bug, seed)?);
     }
-    Ok(Hunt { caught: None, runs: seeds, took: started.elapsed() })
+    Ok(Hunt { anomalies, runs: seeds })
 }
 
 /// Runs the chaos suite once and returns the first anomaly, if there is any.
@@ -167,19 +152,13 @@ fn run(bug: &Bug, seed: u64) -> Result<Option<String>> {
 }
 
 fn program(target: &str, name: &str) -> Result<PathBuf> {
-    Ok(root()?.join(target).join("release").join(name))
+    Ok(root()?.join(target).join("debug").join(name))
 }
 
 fn row(bug: &Bug, hunt: &Hunt) -> String {
     let fault = if bug.fault.is_empty() { "none".to_owned() } else { format!("`{}`", bug.fault) };
     let workload = [&[bug.workload], bug.also].concat().join(" ");
-    let (seed, anomaly) = match &hunt.caught {
-        Some((seed, anomaly)) => (seed.to_string(), anomaly.replace('|', "/")),
-        None if bug.fault.is_empty() => ("clean".to_owned(), String::new()),
-        None => ("NOT CAUGHT".to_owned(), String::new()),
-    };
-    let nemesis = bug.nemesis;
-    let runs = hunt.runs;
-    let seconds = hunt.took.as_secs();
-    format!("| {fault} | `{workload}` | `{nemesis}` | {seed} | {runs} | {seconds} | {anomaly} |")
+    let anomaly = hunt.anomalies.first().map(|anomaly| anomaly.replace('|', "/")).unwrap_or_default();
+    let detections = format!("{} of {}", hunt.anomalies.len(), hunt.runs);
+    format!("| {fault} | `{workload}` | `{}` | {detections} | {anomaly} |", bug.nemesis)
 }

@@ -1,4 +1,4 @@
-//! Simulated disks for the masters, which can lose power, be full, fail, or hang.
+//! Simulated disks for masters and agents, which can lose power, be full, fail, or hang.
 //!
 //! The disks are file systems in memory. They are mounted only in the mount namespace of a private run, and
 //! disappear with the run's process.
@@ -10,6 +10,7 @@ mod store;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use mesarch_client::MachineRole;
 use rand::{Rng, rngs::StdRng};
 use tempfile::TempDir;
 
@@ -21,9 +22,10 @@ pub(crate) use store::Health;
 /// Probability that an unsynced write survives a power loss in which some writes survive.
 const SURVIVAL_PROBABILITY: f64 = 0.5;
 
-/// The disks of all masters, in the order of the masters.
+/// The disks of all masters or of all agents, in the order of these nodes.
 pub(crate) struct Disks {
-    // This field comes first, so that the disks are unmounted before the folder is removed.
+    role: MachineRole,
+    // This field precedes `folder`, so that the disks are unmounted before the folder is removed.
     mounts: Vec<Mount>,
     folder: TempDir,
 }
@@ -33,9 +35,9 @@ impl Disks {
     ///
     /// # Errors
     /// FUSE is not available, or this process may not mount.
-    pub(crate) fn mount(count: usize) -> anyhow::Result<Self> {
+    pub(crate) fn mount(role: MachineRole, count: usize) -> anyhow::Result<Self> {
         let folder = tempfile::Builder::new().prefix("mesarch-disks-").tempdir()?;
-        let mut disks = Self { mounts: Vec::new(), folder };
+        let mut disks = Self { role, mounts: Vec::new(), folder };
         for disk in 0..count {
             let at = disks.mount_point(disk);
             std::fs::create_dir(&at).with_context(|| format!("cannot make {}", at.display()))?;
@@ -44,10 +46,14 @@ impl Disks {
         Ok(disks)
     }
 
-    /// Data directories of the masters.
+    /// The data directories of the masters, or the work directories of the agents.
     pub(crate) fn folders(&self) -> Vec<PathBuf> {
+        let role = match self.role {
+            MachineRole::Master => "master",
+            MachineRole::Agent => "agent",
+        };
         (0..self.mounts.len())
-            .map(|disk| self.mount_point(disk).join(format!("master-{}", disk + 1)))
+            .map(|disk| self.mount_point(disk).join(format!("{role}-{}", disk + 1)))
             .collect()
     }
 
@@ -114,7 +120,7 @@ mod tests {
     #[test]
     #[ignore = "system: needs root and FUSE"]
     fn a_failed_write_is_not_read_after_a_restart() {
-        let disks = Disks::mount(1).unwrap();
+        let disks = Disks::mount(MachineRole::Master, 1).unwrap();
         let folder = disks.folders().remove(0);
         let open = || DataDir::open(&folder, NodeId(1)).unwrap();
         let dir = open();

@@ -7,6 +7,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
+    os::unix::ffi::OsStrExt,
     path::Path,
     sync::{
         Arc,
@@ -25,7 +26,7 @@ use fuser::{
 };
 use parking_lot::{Mutex, MutexGuard};
 
-use super::store::{Attributes, CAPACITY, ROOT, Refusal, Store};
+use super::store::{Attributes, CAPACITY, LINK, ROOT, Refusal, SOCKET, Store, TYPE_BITS};
 
 /// Time for which the kernel may cache names and attributes. Only the kernel changes them, except for a power
 /// loss, which invalidates the cache.
@@ -145,7 +146,12 @@ impl From<Refusal> for Errno {
 }
 
 fn kind(of: Attributes) -> FileType {
-    if of.is_folder { FileType::Directory } else { FileType::RegularFile }
+    match of.mode & TYPE_BITS {
+        LINK => FileType::Symlink,
+        SOCKET => FileType::Socket,
+        _ if of.is_folder => FileType::Directory,
+        _ => FileType::RegularFile,
+    }
 }
 
 impl Files {
@@ -238,6 +244,34 @@ impl Filesystem for Files {
 
     fn mkdir(&self, _: &Request, parent: INodeNo, name: &OsStr, mode: u32, _: u32, reply: ReplyEntry) {
         self.entry(self.store().create(parent.0, name, (true, mode)), reply);
+    }
+
+    fn mknod(
+        &self,
+        _: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        _: u32,
+        _: u32,
+        reply: ReplyEntry,
+    ) {
+        if mode & TYPE_BITS == SOCKET {
+            self.entry(self.store().create(parent.0, name, (false, mode)), reply);
+        } else {
+            reply.error(Errno::EPERM);
+        }
+    }
+
+    fn symlink(&self, _: &Request, parent: INodeNo, name: &OsStr, target: &Path, reply: ReplyEntry) {
+        self.entry(self.store().link(parent.0, name, target.as_os_str().as_bytes()), reply);
+    }
+
+    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
+        match self.store().read(ino.0, 0, usize::MAX) {
+            Ok(target) => reply.data(target),
+            Err(refusal) => reply.error(refusal.into()),
+        }
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {

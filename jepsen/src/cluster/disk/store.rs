@@ -18,6 +18,12 @@ pub(crate) const ROOT: Ino = 1;
 pub(crate) const CAPACITY: u64 = 16 << 30;
 /// Free space of a disk that is nearly full, in bytes: half of the masters' reserve.
 const LOW_SPACE: u64 = 128 << 20;
+/// The bits of a mode that give the type of a file.
+pub(crate) const TYPE_BITS: u32 = 0o170_000;
+/// The type of a symbolic link, whose content is its target.
+pub(crate) const LINK: u32 = 0o120_000;
+/// The type of a Unix socket.
+pub(crate) const SOCKET: u32 = 0o140_000;
 
 /// Reason why an operation fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,7 +61,7 @@ pub(crate) struct Attributes {
     pub(crate) is_folder: bool,
     /// Size in bytes; 0 for a folder.
     pub(crate) len: u64,
-    /// Permissions, which are stored but not checked.
+    /// The type of a file and its permissions, as in `st_mode`. Permissions are stored but not checked.
     pub(crate) mode: u32,
 }
 
@@ -178,6 +184,13 @@ impl Store {
         self.attributes(ino)
     }
 
+    /// Creates a symbolic link. Its target is as durable as its name.
+    pub(crate) fn link(&mut self, folder: Ino, name: &OsStr, target: &[u8]) -> Result<Attributes, Refusal> {
+        let link = self.create(folder, name, (false, LINK | 0o777))?;
+        self.file_mut(link.ino)?.content = target.to_vec();
+        self.attributes(link.ino)
+    }
+
     pub(crate) fn remove(&mut self, folder: Ino, name: &OsStr, is_folder: bool) -> Result<(), Refusal> {
         self.may_change(false)?;
         let found = self.lookup(folder, name)?;
@@ -224,8 +237,8 @@ impl Store {
 
     pub(crate) fn set_mode(&mut self, ino: Ino, mode: u32) -> Result<(), Refusal> {
         self.may_change(false)?;
-        self.attributes(ino)?;
-        self.modes.insert(ino, mode);
+        let file_type = self.attributes(ino)?.mode & TYPE_BITS;
+        self.modes.insert(ino, file_type | (mode & !TYPE_BITS));
         Ok(())
     }
 

@@ -26,6 +26,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use mesarch_client::{MachineRole, orphans};
 use mesarch_testkit::{Cluster, Node, wait_for};
+use rand::rngs::StdRng;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -76,6 +77,8 @@ pub(crate) struct FaultContext<'a> {
     pub(crate) hosts: Option<&'a FaultyHosts>,
     /// The DNS server; `None` if the masters have no names.
     pub(crate) dns: Option<&'a Dns>,
+    /// The disks that lose unsynced writes when an agent's machine loses power.
+    pub(crate) simulated_agent_disks: Option<&'a Disks>,
     /// The simulated boot ids; `None` if the agents' machines cannot reboot.
     pub(crate) boots: Option<&'a BootIds>,
     /// The Docker Engines; `None` if the agents have none of their own.
@@ -242,25 +245,39 @@ impl FaultContext<'_> {
         Ok(format!("started a copy of {}, which ended with {status}", self.cluster.agents[agent].name))
     }
 
-    /// Simulates a reboot of an agent's machine: the agent, its executors and its tasks end. Only the agent
-    /// starts again.
-    pub(crate) async fn reboot_agent(&mut self, agent: usize) -> Result<String, RunError> {
-        let boots =
-            self.boots.ok_or_else(|| RunError::Harness(anyhow!("the agents have no simulated machines")))?;
-        let node = &self.cluster.agents[agent];
-        let name = self.cluster.agents[agent].name.clone();
+    /// Cuts the power of an agent's machine, and starts the agent again.
+    pub(crate) async fn reboot_agent(
+        &mut self,
+        agent: usize,
+        random: &mut StdRng,
+    ) -> Result<String, RunError> {
+        let lost = self.power_off_agent(agent, random)?;
+        self.cluster.agents[agent].start().map_err(RunError::Harness)?;
+
+        let what = format!("{} lost {lost}", self.cluster.agents[agent].name);
+        match self.wait_for_agents().await {
+            Err(RunError::Cluster(error)) => Err(RunError::Cluster(error.context(what))),
+            other => other.map(|()| what),
+        }
+    }
+
+    /// Ends an agent, its executors and its tasks, and drops their unsynced writes. The result describes the
+    /// loss.
+    pub(super) fn power_off_agent(&mut self, agent: usize, random: &mut StdRng) -> Result<String, RunError> {
+        let (Some(boots), Some(disks)) = (self.boots, self.simulated_agent_disks) else {
+            return Err(RunError::Harness(anyhow!("the agents have no simulated machines")));
+        };
         let sandboxes = self.cluster.work_dir(agent);
         let processes = orphans::with_sandbox_below(&sandboxes).len();
 
-        self.recorder.record(Kind::Info, Event::AgentEnds { node: node.address.to_string() });
+        let node = self.cluster.agents[agent].address.to_string();
+        self.recorder.record(Kind::Info, Event::AgentEnds { node });
         self.cluster.agents[agent].kill().map_err(RunError::Harness)?;
         orphans::kill_orphans(&sandboxes);
         self.recorder.record(Kind::Info, Event::AgentReboots);
 
         boots.reboot(agent).map_err(RunError::Harness)?;
-        self.cluster.agents[agent].start().map_err(RunError::Harness)?;
-        self.wait_for_agents().await?;
-        Ok(format!("rebooted {name} with {processes} running task processes"))
+        Ok(format!("power, {processes} processes of tasks, and {}", disks.lose_power(agent, random)))
     }
 }
 

@@ -51,6 +51,7 @@ enum Fault {
     WrongClock { master: usize, ahead_s: i64 },
     SlowDisk { master: usize, delay: Duration },
     AgentKilled { agent: usize },
+    AgentPowerOff { agent: usize },
     Cut(Partition),
 }
 
@@ -65,13 +66,14 @@ enum Part {
 impl Fault {
     /// Chooses a fault of this master, or of an agent.
     fn choose(master: usize, (masters, agents): (usize, usize), random: &mut StdRng) -> Self {
-        match random.random_range(0..9) {
+        match random.random_range(0..10) {
             0 => Self::Killed { master },
             1 | 2 => Self::PowerOff { master },
             3 => Self::Paused { master },
             4 => Self::WrongClock { master, ahead_s: AHEAD_S.choose(random).copied().unwrap_or_default() },
             5 => Self::SlowDisk { master, delay: Duration::from_millis(random.random_range(SYNC_DELAY_MS)) },
             6 => Self::AgentKilled { agent: random.random_range(0..agents) },
+            7 => Self::AgentPowerOff { agent: random.random_range(0..agents) },
             _ => {
                 let kind = PARTITIONS.choose(random).copied().unwrap_or(Nemesis::Halves);
                 Self::Cut(Partition::choose(kind, (masters, agents), master, random))
@@ -86,7 +88,7 @@ impl Fault {
                 Some(Part::Process(master))
             }
             Self::WrongClock { master, .. } | Self::SlowDisk { master, .. } => Some(Part::Host(master)),
-            Self::AgentKilled { agent } => Some(Part::Agent(agent)),
+            Self::AgentKilled { agent } | Self::AgentPowerOff { agent } => Some(Part::Agent(agent)),
             Self::Cut(_) => None,
         }
     }
@@ -99,6 +101,7 @@ impl FaultContext<'_> {
 
         let mut open: Vec<Fault> = Vec::new();
         let mut begun = 0;
+        let mut dropped = 0;
         let mut steps = Vec::new();
         for _ in 0..random.random_range(STEPS) {
             self.begin_outage();
@@ -118,6 +121,7 @@ impl FaultContext<'_> {
 
             self.drop_packets(&open)?;
             sleep(Duration::from_millis(random.random_range(STEP_PAUSE_MS))).await;
+            dropped += self.network()?.dropped().map_err(RunError::Harness)?;
         }
 
         self.begin_outage();
@@ -126,7 +130,7 @@ impl FaultContext<'_> {
             self.end_fault(fault)?;
         }
 
-        let what = format!("{begun} overlapping faults: {}", steps.join("; "));
+        let what = format!("{begun} overlapping faults, {dropped} packets dropped: {}", steps.join("; "));
         let recovery = async {
             self.wait_until_serving(&[]).await?;
             self.wait_until_healthy().await
@@ -177,6 +181,10 @@ impl FaultContext<'_> {
                 self.recorder.record(Kind::Info, Event::AgentEnds { node: agent.address.to_string() });
                 agent.kill().map_err(RunError::Harness)
             }
+            Fault::AgentPowerOff { agent } => {
+                ensure_running(&mut self.cluster.agents[agent])?;
+                self.power_off_agent(agent, random).map(drop)
+            }
             Fault::Cut(_) => Ok(()),
         }
     }
@@ -187,7 +195,9 @@ impl FaultContext<'_> {
             Fault::Paused { master } => self.cluster.masters[master].resume(),
             Fault::WrongClock { master, .. } => self.hosts()?.set_clock(master, 0),
             Fault::SlowDisk { master, .. } => self.hosts()?.delay_syncs(master, Duration::ZERO),
-            Fault::AgentKilled { agent } => self.cluster.agents[agent].start(),
+            Fault::AgentKilled { agent } | Fault::AgentPowerOff { agent } => {
+                self.cluster.agents[agent].start()
+            }
             Fault::Cut(_) => Ok(()),
         };
         ended.map_err(RunError::Harness)
@@ -216,6 +226,7 @@ impl FaultContext<'_> {
                 format!("{}'s syncs take {} ms longer", self.name(*master), delay.as_millis())
             }
             Fault::AgentKilled { agent } => format!("{} is killed", self.cluster.agents[*agent].name),
+            Fault::AgentPowerOff { agent } => format!("{} has no power", self.cluster.agents[*agent].name),
             Fault::Cut(partition) => partition.name.clone(),
         }
     }

@@ -50,7 +50,7 @@ impl FaultContext<'_> {
     ) -> Result<String, RunError> {
         let victim = self.choose_victim(random).await?;
         self.inject_and_observe(nemesis, &victim).await?;
-        self.repair_worker(nemesis, &victim).await?;
+        self.repair_worker(nemesis, &victim, random).await?;
 
         self.wait_for_agents().await?;
         self.end_worker_fault().await?;
@@ -144,11 +144,16 @@ impl FaultContext<'_> {
     }
 
     /// Does what an operator would do.
-    async fn repair_worker(&mut self, nemesis: Nemesis, victim: &Victim) -> Result<(), RunError> {
+    async fn repair_worker(
+        &mut self,
+        nemesis: Nemesis,
+        victim: &Victim,
+        random: &mut StdRng,
+    ) -> Result<(), RunError> {
         let repaired = match nemesis {
             Nemesis::AgentPowerLoss => {
                 self.heal()?;
-                return self.reboot_agent(victim.agent).await.map(drop);
+                return self.reboot_agent(victim.agent, random).await.map(drop);
             }
             Nemesis::CutAgent => return self.heal().map(drop),
             Nemesis::TermAgent => self.cluster.agents[victim.agent].start(),
