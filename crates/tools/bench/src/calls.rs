@@ -216,7 +216,7 @@ async fn accept_all(cluster: &Cluster, args: &Args, tasks: usize) -> anyhow::Res
 }
 
 /// Collects one offer of each agent.
-async fn offers(scheduler: &mut Scheduler, agents: usize) -> anyhow::Result<Vec<Offer>> {
+pub(crate) async fn offers(scheduler: &mut Scheduler, agents: usize) -> anyhow::Result<Vec<Offer>> {
     let all = async {
         let mut all = Vec::new();
         while all.len() < agents {

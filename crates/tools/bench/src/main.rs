@@ -30,6 +30,7 @@ mod launch;
 mod metrics;
 mod populate;
 mod read;
+mod reconcile;
 mod report;
 mod scale;
 mod security;
@@ -89,6 +90,8 @@ enum Bench {
     Idle(idle::Args),
     /// Measures reads of a full cluster's state, and their effect on the leader.
     Read(read::Args),
+    /// Measures how long a framework takes to reconcile all its tasks.
+    Reconcile(reconcile::Args),
     /// Measures `status`, `describe` and completion in a full cluster, and the load of `--watch`.
     Commands(commands::Args),
     /// Measures scheduler calls per second, and the leader's CPU time per call.
@@ -155,6 +158,7 @@ impl Bench {
             Self::Scale(args) => scale::run(args, logs).await,
             Self::Idle(args) => idle::run(args, logs).await,
             Self::Read(args) => read::run(args, logs).await,
+            Self::Reconcile(args) => reconcile::run(args, logs).await,
             Self::Commands(args) => commands::run(args, logs).await,
             Self::Calls(args) => calls::run(args, logs).await,
             Self::Agent(args) => agent::run(args, logs).await,

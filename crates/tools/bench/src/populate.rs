@@ -255,7 +255,7 @@ async fn lost_links(agents: &[SimAgent]) -> usize {
     }
 }
 
-async fn start_agents(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<SimAgent>> {
+pub(crate) async fn start_agents(cluster: &Cluster, count: usize) -> anyhow::Result<Vec<SimAgent>> {
     let mut agents = Vec::with_capacity(count);
     let mut starting = JoinSet::new();
     let mut channel = connect(&cluster.leader).await?;
