@@ -6,7 +6,8 @@
 //! The stages that go from agent to agent see all holds. They know nothing of the quota that a rollout owns,
 //! and may offer the rest of a quota on one agent before they reach the only agent of a service. This stage
 //! therefore plans its own offers, each of one agent or for one gang. It leaves an agent alone if a client
-//! that is earlier in the order wants what the holds have left there.
+//! that is earlier in the order wants what the holds have left there. But a service takes an agent that a
+//! hold which it passes would otherwise get in this plan.
 
 use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{Demand, DemandKind, Millis, Resources};
@@ -107,15 +108,24 @@ impl Allocator {
             }
 
             if !self.holds.held.contains(&key) {
+                let passed: Vec<_> = earlier.into_iter().filter(|hold| !binding.contains(hold)).collect();
                 agents.retain(|agent_ix| {
                     let left = self.free_for(&self.clients.get(key.client).role, *agent_ix);
+                    let is_for_hold = passed.iter().any(|hold| self.fits_now(hold, *agent_ix, &left));
                     !self.may_have_changed(*agent_ix)
+                        || (is_for_hold && key.id.kind == DemandKind::Service)
                         || !self.is_wanted_earlier(key.client, *agent_ix, left, None)
                 });
             }
             passes.push(Pass { key, binding, agents });
         }
         passes
+    }
+
+    fn fits_now(&self, key: &ClaimKey, agent_ix: AgentIx, room: &Resources) -> bool {
+        let demand = &self.holds.claims[key].demand;
+        let agent = &self.agents.slots[agent_ix];
+        demand.allows(&agent.id) && fits_on(demand, agent.total(), room)
     }
 
     /// Returns true if a hold does not exist for a claim.

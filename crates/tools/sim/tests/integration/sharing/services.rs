@@ -147,6 +147,26 @@ fn a_deploy_with_a_migration_passes_the_hold_of_a_job_of_its_team() {
 }
 
 #[test]
+fn a_new_service_gets_a_new_agent_before_the_hold_of_its_own_team() {
+    // After the longer wait, the service has a hold too.
+    for wait in [3, 15] {
+        let mut cluster = Cluster::new(1);
+        cluster.start(Work { tasks: 3, seconds: (64, 64), ..Work::job("long", "c") });
+        cluster.submit(Work { cpus: 4, seconds: ENDLESS, ..Work::job("large", "a") });
+        cluster.run(2);
+        cluster.submit(Work { tasks: 100, seconds: (4, 4), ..Work::job("queue", "c") });
+        cluster.run(15);
+        assert!(cluster.has_hold("large"));
+
+        cluster.submit(Work { tasks: 3, cpus: 2, ..Work::service("web", "a") });
+        cluster.run(wait);
+        add_agent(&mut cluster, 1, 6);
+        cluster.run(10);
+        assert_eq!(cluster.running("web"), 3, "after a wait of {wait} s");
+    }
+}
+
+#[test]
 fn a_new_service_passes_the_hold_of_another_team_only_if_it_comes_first() {
     for (first, started) in [("c", 1), ("a", 0)] {
         let mut cluster = Cluster::new(1);
