@@ -386,7 +386,7 @@ impl Recorder {
                 | ServiceAction::FailRollout(reason)
                 | ServiceAction::CancelRollout(reason)
                 | ServiceAction::EndRun(_, RunState::Failed, reason) => {
-                    trace.failure = Some(format!("would fail: {reason}"))
+                    trace.failure = Some(format!("would fail if nothing else changes: {reason}"))
                 }
                 _ => {}
             }

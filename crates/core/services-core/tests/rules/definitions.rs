@@ -316,7 +316,10 @@ fn a_plan_names_what_would_not_fit() {
         ]
     );
     cluster.deploy(&[service("web", "v2", 10)]);
-    assert!(obstacles(&cluster)[0].starts_with("would fail: no new stable instance for 10m (cpus: needs 1"));
+    assert!(
+        obstacles(&cluster)[0]
+            .starts_with("would fail if nothing else changes: no new stable instance for 10m (cpus: needs 1")
+    );
 }
 
 #[test]

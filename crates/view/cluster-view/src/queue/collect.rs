@@ -44,6 +44,8 @@ struct WaitingWork<'a> {
     /// True if the slots own their quota.
     is_owed: bool,
     size: Quantities,
+    /// The part of `size` that a growing slot is charged already.
+    granted: Quantities,
     /// The agents that the stack's demand names for this work.
     agents: Option<&'a BTreeSet<AgentId>>,
     /// The most severe reason of a stack's slots.
@@ -156,6 +158,7 @@ fn of_slots<'a>(
         is_gang: run.is_some_and(|run| run.tasks.is_gang),
         is_owed: declared.is_some_and(|declared| declared.demand.kind.is_owed()),
         size: spec.template.resources.clone(),
+        granted: declared.map(|declared| declared.demand.granted.clone()).unwrap_or_default(),
         agents: declared.and_then(|declared| declared.demand.agents.as_ref()),
         reason: waits.iter().map(|(reason, _)| *reason).max_by_key(|reason| reason.severity()),
         awaiting_offer: waits.iter().any(|(reason, _)| *reason == WaitReason::Offer).then_some(name),
@@ -189,6 +192,7 @@ fn of_framework<'a>(
         is_gang: false,
         is_owed: false,
         size: size.cloned().unwrap_or_default(),
+        granted: Quantities::default(),
         agents: None,
         reason: None,
         awaiting_offer: None,
@@ -259,7 +263,7 @@ fn shortage(
         return (Cause::Hold, "room is held for it until enough tasks have ended".to_owned());
     }
 
-    let consumed = state.consumed(work.role.top_level());
+    let consumed = state.consumed(work.role.top_level()).map(|all| all.saturating_sub(&work.granted));
     let is_at_limit = !work.is_owed && consumed.is_some_and(|consumed| work.exceeds_limit(state, &consumed));
     if is_at_limit || work.reason == Some(WaitReason::Quota) {
         return (Cause::Quota, WaitReason::Quota.to_string());

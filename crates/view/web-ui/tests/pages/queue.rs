@@ -168,6 +168,33 @@ fn a_job_says_when_the_free_room_is_held_for_other_work() {
 }
 
 #[test]
+fn a_growing_slot_needs_quota_only_for_its_growth() {
+    for (granted, expected) in [("cpus:0.5", "room"), ("cpus:0.4", "quota")] {
+        let mut shop = Shop::new(job(None), false);
+        let role = shop.cluster.state.stacks().next().unwrap().role.clone();
+        let agent = shop.cluster.agent("node2", "z", "cpus:2;mem:1024");
+        let user = shop.cluster.framework("user", "u", role.as_str());
+        shop.cluster.launch(&user, &agent, &["task".into()], None);
+
+        // The task of the other framework leaves half of what the slot needs.
+        let limit = "cpus:1.5".parse().unwrap();
+        let quotas = vec![Quota::new(role, Default::default(), limit).unwrap()];
+        shop.cluster.operate("ann", Command::SetQuota(SetQuota { quotas, force: true, must_exist: None }));
+
+        let slot = SlotId::of_task(1, 0);
+        shop.act([ServiceAction::StartRun(None), ServiceAction::SetWait(slot, Some(WaitReason::Resources))]);
+        let demand =
+            Demand { granted: granted.parse().unwrap(), ..Demand::one_task("cpus:1".parse().unwrap()) };
+        let declared = SlotDemand { service: "web".into(), slot, demand };
+        let offers = Some(OfferRequest::Revive(1, Default::default(), Some(Box::new(declared)), None));
+        shop.step(StepStack { offers, ..Default::default() });
+
+        let entry = entries(&browser(&shop.cluster, None, &["shop"])).remove(0);
+        assert_eq!(entry.cause().to_string(), expected, "{granted}: {}", entry.reason);
+    }
+}
+
+#[test]
 fn work_that_fills_the_cluster_is_behind_its_own_tasks() {
     let browser = browser(&full_cluster(&[]), None, &["secret-etl"]);
     assert_eq!(lines(&browser), ["1 secret-etl room: its own tasks"]);

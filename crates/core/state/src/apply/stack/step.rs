@@ -45,8 +45,8 @@ fn require(holds: bool, otherwise: &'static str) -> Result<(), CommandRejection>
 fn advice_after_migration(stack: &str) -> String {
     format!(
         "the rollout is paused, because the new revision may have migrated its data, or may still do so; \
-         `mesarch stack resume {stack}` waits for it. A corrected file interrupts it, and so does `mesarch stack \
-         rollback {stack}`, which starts the old revision on those files"
+         `mesarch stack resume {stack}` waits for it, and so does a deploy of the file that began it. Another \
+         file can interrupt it, and so does `mesarch stack rollback {stack}`, which starts the old revision on those files"
     )
 }
 

@@ -660,7 +660,8 @@ impl Translator {
 fn advice_for_volumes(stack: &str) -> String {
     format!(
         "To move a volume to a team, copy its files to the volume TEAM.NAME on the same machine. Then \
-         delete the old one with `mesarch stack volume rm {stack} NAME`"
+         delete the old one with `mesarch stack volume rm {stack} NAME`. Add a constraint such as \
+         `node.hostname == HOST` before you deploy, so that the service cannot start empty on another machine"
     )
 }
 
