@@ -341,6 +341,32 @@ async fn without_a_quorum_each_master_tells_running_masters_from_lost_ones() {
     lose_three_of_five().await.unwrap();
 }
 
+/// A master that is cut off may lack a stack that the others have.
+async fn ask_for_unknown_stack() -> Result<()> {
+    let cluster = Cluster::start(3, 0, Settings::default()).await?;
+    let leader = cluster.wait_for_leader().await?;
+    let address = &cluster.addresses()[leader];
+    let confirmed = run(address, &["stack", "status", "shop"]).await?.err;
+    ensure!(confirmed.contains("there is no stack") && !confirmed.contains("old state"), "{confirmed}");
+
+    for follower in (0..3).filter(|master| *master != leader) {
+        cluster.masters[follower].pause()?;
+    }
+    let (read, change) = tokio::try_join!(
+        run(address, &["stack", "status", "shop"]),
+        run(address, &["stack", "rm", "shop", "--yes"])
+    )?;
+    ensure!(read.status != 0 && read.err.contains("may have an old state"), "{read:?}");
+    ensure!(change.status != 0 && !change.err.contains("there is no stack"), "{change:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn only_a_confirmed_leader_is_believed_that_something_does_not_exist() {
+    ask_for_unknown_stack().await.unwrap();
+}
+
 async fn lose_one_of_three_zones() -> Result<()> {
     let flags = (1..=3).map(|node| (format!("master-{node}"), format!("--domain=eu/z{node}")));
     let settings = Settings { node_flags: flags.collect(), ..Settings::default() };

@@ -146,8 +146,12 @@ impl Reader<'_> {
                 });
             answer(&view, &health).map(|answer| (answer, view.index, view.built, view.is_restricted))
         };
-        let (answer, index, built, is_partial) =
-            server.view_pool.run(read).await.map_err(|_| ApiError::TooManyReads)??;
+        let result = server.view_pool.run(read).await.map_err(|_| ApiError::TooManyReads)?;
+        let (answer, index, built, is_partial) = result.map_err(|error| match ApiError::from(error) {
+            // An error has no source, which would show how old it is.
+            ApiError::NotFound(text) if !is_leader => ApiError::UnconfirmedNotFound(text),
+            other => other,
+        })?;
 
         let now = wall_now();
         let cached_ms = if index < newest { now.0.saturating_sub(built.0) } else { 0 };

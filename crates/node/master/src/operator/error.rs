@@ -48,6 +48,9 @@ pub(crate) enum ApiError {
     /// The object does not exist.
     #[error("{0}")]
     NotFound(String),
+    /// The object does not exist in the state of a master that is not confirmed as the leader.
+    #[error("{0}; but this master may have an old state, because it is not the confirmed leader")]
+    UnconfirmedNotFound(String),
     /// A name means several objects.
     #[error("{0}")]
     Ambiguous(String),
@@ -119,7 +122,7 @@ impl ApiError {
             }
             Self::Rejected(_) | Self::Conflict(_) => ErrorCode::Conflict,
             Self::Forbidden(_) | Self::NotAdmitted(_) | Self::SignInRefused(_) => ErrorCode::Forbidden,
-            Self::NotFound(_) => ErrorCode::NotFound,
+            Self::NotFound(_) | Self::UnconfirmedNotFound(_) => ErrorCode::NotFound,
             Self::NotLeader(_) => ErrorCode::NotLeader,
             Self::TooManyReads | Self::Unavailable(_) => ErrorCode::Unavailable,
             Self::Late(_) => ErrorCode::TimedOut,

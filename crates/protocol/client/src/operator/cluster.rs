@@ -254,10 +254,11 @@ impl Operator {
             return Ok(reply.into_inner());
         }
         let of_leader = self.ask_leader(Delivery::Repeatable, async |channel: GrpcChannel| {
-            let reply = call(channel.clone()).await?;
-            if !is_of_leader(&reply) {
-                return Err(no_leader());
-            }
+            let reply = match call(channel.clone()).await {
+                Ok(reply) if is_of_leader(&reply) => reply,
+                Err(status) if !status.metadata().contains_key("mesarch-unconfirmed") => return Err(status),
+                Ok(_) | Err(_) => return Err(no_leader()),
+            };
             *self.connection.lock() = Some(channel);
             Ok(reply)
         });

@@ -32,6 +32,8 @@ const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX;
 
 /// Metadata with the stable code of an error.
 const ERROR_CODE: &str = "mesarch-error-code";
+/// Metadata of an error that may rest on an old state.
+const UNCONFIRMED: &str = "mesarch-unconfirmed";
 
 /// Creates all services of this master.
 pub(crate) fn routes(server: &Arc<ServerContext>) -> Services {
@@ -75,6 +77,9 @@ fn status(error: &ApiError) -> Status {
     }
     if matches!(error, ApiError::NoLeader | ApiError::Call(CallError::LeadershipLost)) {
         status.metadata_mut().insert(NO_LEADER, MetadataValue::from_static("true"));
+    }
+    if matches!(error, ApiError::UnconfirmedNotFound(_)) {
+        status.metadata_mut().insert(UNCONFIRMED, MetadataValue::from_static("true"));
     }
     status
 }
