@@ -8,6 +8,7 @@ mod gangs;
 mod interactive;
 mod logs;
 mod no_fault_injection;
+mod policies;
 mod settings;
 mod sharing;
 mod stack_commands;

@@ -71,7 +71,9 @@ pub use shares::Shares;
 pub use task::{OperationState, Reason, Source, TaskState};
 pub use time::{CommandStamp, Millis, ResourceVersion, WallMillis};
 pub use token_bucket::TokenBucket;
-pub use view::{AgentView, FrameworkView, Unavailability, can_handle, is_allocatable};
+pub use view::{
+    AgentView, FrameworkLabels, FrameworkView, SCRIPT_BYTES_MAX, Unavailability, can_handle, is_allocatable,
+};
 
 /// Serializes bytes as hexadecimal digits, for people.
 fn hex<S: serde::Serializer>(bytes: &bytes::Bytes, serializer: S) -> Result<S::Ok, S::Error> {

@@ -55,11 +55,21 @@ pub struct Unavailability {
     pub duration_ns: Option<i64>,
 }
 
+/// Maximum size of the script of an allocation policy, in bytes.
+pub const SCRIPT_BYTES_MAX: usize = 16 * 1024;
+
+/// The values of a framework's labels by key, which can be repeated. An absent value is empty.
+pub type FrameworkLabels = Arc<BTreeMap<String, BTreeSet<String>>>;
+
 /// Properties of a framework that affect offers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameworkView {
     /// Id of the framework.
     pub id: FrameworkId,
+    /// The name that the framework has chosen.
+    pub name: Arc<str>,
+    /// The labels that the framework has chosen.
+    pub labels: FrameworkLabels,
     /// Roles of the framework.
     pub roles: BTreeSet<Role>,
     /// Roles for which the framework wants no offers at present.

@@ -59,7 +59,7 @@ pub(crate) struct Agent {
     pub(crate) hot: HotFields,
     pub(crate) has_borrowers: bool,
     /// `None` if the agent is not known yet, but some of its resources are held.
-    pub(crate) view: Option<Box<AgentView>>,
+    pub(crate) view: Option<Arc<AgentView>>,
     /// Total resources of the agent.
     total: FreeResources,
     pub(crate) holders: SmallVec<[Holder; 1]>,
@@ -318,7 +318,7 @@ impl Allocator {
         let agent = &mut self.agents.slots[agent_ix];
         agent.version = view.version;
         if agent.view.as_deref().is_some_and(|old| only_version_differs(old, &view)) {
-            agent.view = Some(Box::new(view));
+            agent.view = Some(Arc::new(view));
             return;
         }
 
@@ -336,7 +336,7 @@ impl Allocator {
     fn replace_view(&mut self, agent_ix: AgentIx, view: AgentView) {
         let agent = &mut self.agents.slots[agent_ix];
         agent.hot = hot_fields_of(&view, &self.config);
-        let old = agent.view.replace(Box::new(view));
+        let old = agent.view.replace(Arc::new(view));
         let Some(new) = &agent.view else { return };
 
         let old = old.as_deref();

@@ -243,17 +243,27 @@ impl Allocator {
         }
     }
 
+    /// Updates the cached ranks.
     pub(crate) fn refresh_order(&mut self) {
-        self.tree.refresh(&RankContext { policies: &self.config.policies, kinds: &self.kinds });
+        if self.ranker.advance(self.now) {
+            self.tree.mark_all_stale();
+        }
+        self.tree.refresh(&RankContext { ranker: &self.ranker, kinds: &self.kinds });
+
+        // If a script has just used up its budget, only some of the ranks are its own.
+        if self.ranker.advance(self.now) {
+            self.tree.mark_all_stale();
+            self.tree.refresh(&RankContext { ranker: &self.ranker, kinds: &self.kinds });
+        }
     }
 
     /// Context for ranking clients for one agent.
     pub(crate) fn ranking_of(&self, agent_ix: AgentIx, seed: u64) -> AgentRanking<'_> {
-        AgentRanking {
-            ranker: RankContext { policies: &self.config.policies, kinds: &self.kinds },
-            agent: self.agents.slots[agent_ix].view.as_deref(),
-            random_bits: mix(seed ^ self.agents.salts[agent_ix.0 as usize]),
-        }
+        AgentRanking::new(
+            RankContext { ranker: &self.ranker, kinds: &self.kinds },
+            self.agents.slots[agent_ix].view.as_ref(),
+            mix(seed ^ self.agents.salts[agent_ix.0 as usize]),
+        )
     }
 
     /// The agents to visit, in an order that depends only on the tick and their ids.

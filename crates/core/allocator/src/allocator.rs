@@ -18,6 +18,7 @@ use crate::{
     index::{AgentIx, ClientIx},
     inverse_offers::Inverse,
     offer_expiry::OutstandingOffers,
+    policy::Ranker,
     quota::Quotas,
     resource_kinds::{Amount, ResourceKinds},
     role_tree::{Tree, WeightAndPriority},
@@ -33,6 +34,7 @@ pub struct Allocator {
     pub(crate) config: Config,
     pub(crate) kinds: ResourceKinds,
     pub(crate) tree: Tree,
+    pub(crate) ranker: Ranker,
     /// Weights and priorities of roles, including roles without frameworks.
     pub(crate) preferences: BTreeMap<Role, WeightAndPriority>,
     /// Priorities of frameworks, including unknown frameworks.
@@ -112,6 +114,7 @@ impl Allocator {
             kinds: ResourceKinds::new(config.excluded_names.clone()),
             rate_limit: TokenBucket::new(config.offers_per_second_max),
             idle_rate_limit: TokenBucket::new(IDLE_OFFERS_PER_SECOND_MAX),
+            ranker: Ranker::new(config.policy.clone()),
             config,
             tree: Tree::new(),
             preferences: BTreeMap::new(),

@@ -221,7 +221,11 @@ impl Allocator {
         let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
         let user = self.clients.frameworks[framework_ix].user.as_deref();
         let parent = self.tree.add_parents(role, user, preference_of);
-        self.clients.slots[client].leaf = self.tree.add_client(parent, framework, client, own);
+        let leaf = self.tree.add_client(parent, framework, client, own);
+        self.clients.slots[client].leaf = leaf;
+        if let Some(view) = &self.clients.frameworks[framework_ix].view {
+            self.tree.describe_client(leaf, view);
+        }
 
         self.clients.frameworks[framework_ix].clients.insert(role.clone(), client);
         self.clients.renewed.set(client.0);
@@ -250,6 +254,7 @@ impl Allocator {
 
         for client in self.clients.of(framework_ix) {
             self.update_client(client, old.as_ref(), Some(&view));
+            self.tree.describe_client(self.clients.get(client).leaf, &view);
             if !same_requirements {
                 self.clients.renewed.set(client.0);
             }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use mesarch_types::{FILTERS_MAX, Millis, Quantities, Scalar};
 
-use crate::Policies;
+use crate::Policy;
 
 /// The allocator's options.
 #[derive(Clone, Debug)]
@@ -28,8 +28,8 @@ pub struct Config {
     pub region: Option<Arc<str>>,
     /// Maximum number of stored offer filters. At the limit, the filter that expires first is removed.
     pub filters_max: usize,
-    /// Allocation policies for roles and frameworks.
-    pub policies: Policies,
+    /// The allocation policy.
+    pub policy: Policy,
     /// Seed for policies with random choices. Two leaders of one cluster may have different seeds.
     pub seed: u64,
 }
@@ -46,7 +46,7 @@ impl Default for Config {
             filter_gpus: true,
             region: None,
             filters_max: FILTERS_MAX,
-            policies: Policies::default(),
+            policy: Policy::default(),
             seed: 0,
         }
     }

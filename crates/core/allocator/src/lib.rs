@@ -17,13 +17,12 @@
 //!   separate plan with the same rules.
 //! - Reservations, capabilities, constraints, quota, minimum offers, offer filters and rate limits are the
 //!   same for every [`Policy`]. A policy only orders roles among their siblings, and frameworks within their
-//!   role. [`Drf`] is the default. [`StrictPriority`] and [`WeightedRandom`] are also included, and a
-//!   [`Registry`] accepts further policies.
+//!   role. [`Policy::Drf`] is the default, and operators write their own as a [`Script`].
 //! - The cost of a plan depends on the number of changes. Bit sets exclude agents without free resources,
 //!   agents that no framework wants, and frameworks that suppress or decline offers, so that a plan does not
 //!   visit them.
 //! - There is no I/O, no clock and no randomness. Neither the order of events nor the order of a hash table
-//!   influences who gets an offer. Only `share.rs` uses floating point.
+//!   influences who gets an offer. Only `share.rs` and scripts use floating point.
 //!
 //! # One plan
 //!
@@ -72,7 +71,7 @@
 //! - **A gang is offered room for all its tasks or nothing** (see `gangs.rs`). Mesos has no gangs.
 //! - **Ties** between equal shares are broken by the number of allocations, as in Mesos. If both stages
 //!   contribute to one offer, it counts as one allocation, not two.
-//! - **Mesos has no strict priority policy.** Under [`StrictPriority`], a framework with low priority gets
+//! - **Mesos has no strict priority policy.** Under [`Policy::Priority`], a framework with low priority gets
 //!   only what others decline, and starves if they decline nothing. Guarantees still come first.
 //!   [`Allocator::queue`] lists starving frameworks.
 //! - **Patterns in constraints** have the syntax of RE2 but run on another engine. `\C` means a character.
@@ -90,7 +89,6 @@ mod bit_set;
 mod borrowers;
 mod client;
 mod config;
-mod drf;
 mod eligibility;
 mod explain;
 mod filter;
@@ -104,11 +102,8 @@ mod inverse_offers;
 mod ledger;
 mod offer_expiry;
 mod policy;
-mod priority;
 mod queries;
 mod quota;
-mod random;
-mod registry;
 mod resource_kinds;
 mod responsiveness;
 mod role_tree;
@@ -122,14 +117,12 @@ pub mod synthetic_cluster;
 pub use allocation_cycle::PlannedOffer;
 pub use allocator::{Allocator, RecoveryCause, Stats};
 pub use config::Config;
-pub use drf::Drf;
 pub use explain::{Reason, Why};
 pub use guarantees::allowed_by_guarantees;
 pub use holds::{Occupant, QueuedClient, Waiter, Workload, smallest_offer};
 pub use inverse_offers::InversePlan;
 pub use offer_expiry::IssuedOffer;
-pub use policy::{Contender, Policies, Policy, Rank, Ranking};
-pub use priority::StrictPriority;
-pub use random::WeightedRandom;
-pub use registry::{NameTaken, Registry, UnknownPolicy};
-pub use share::{Share, Usage};
+pub use policy::{
+    OPERATIONS_PER_SECOND_MAX, Policy, Script, ScriptCost, ScriptError, ScriptReport, UnknownPolicy,
+};
+pub use share::Share;

@@ -158,6 +158,6 @@ impl ResourceKinds {
     }
 
     pub(crate) fn usage<'a>(&'a self, held: &'a [i64]) -> Usage<'a> {
-        Usage { held, totals: &self.totals, excluded: &self.excluded }
+        Usage { names: &self.names, held, totals: &self.totals, excluded: &self.excluded }
     }
 }

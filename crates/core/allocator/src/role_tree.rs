@@ -8,17 +8,20 @@
 //! For policies that rank per agent, the order is computed during each walk.
 
 use std::{
+    cell::RefCell,
     cmp::{Ordering, Reverse},
-    collections::{BTreeSet, BinaryHeap},
+    collections::{BTreeMap, BTreeSet, BinaryHeap},
     sync::Arc,
 };
 
-use mesarch_types::{AgentView, Demand, DemandKind, FrameworkId, Millis, Role};
+use mesarch_types::{
+    AgentView, Demand, DemandKind, FrameworkId, FrameworkLabels, FrameworkView, Millis, Role,
+};
 
 use crate::{
-    Contender, Policies, Policy, Rank, Ranking,
     hash::{mix, salt},
     index::{ClientIx, Index, NodeIx, Slab},
+    policy::{Contender, ContenderKind, Rank, Ranker, Ranking},
     resource_kinds::{Amount, ResourceKinds},
     share::WEIGHT_ONE,
     sorted_set::SortedSet,
@@ -55,6 +58,10 @@ pub(crate) struct Node {
     kind: Kind,
     /// Path of the role, `path/.`, or id of the framework. Breaks ties between equal ranks.
     name: Arc<str>,
+    /// The name for policies, which differs for users and frameworks.
+    display_name: Arc<str>,
+    /// The labels of a framework.
+    framework_labels: Option<FrameworkLabels>,
     salt: u64,
     /// `None` for the root.
     parent: Option<NodeIx>,
@@ -90,17 +97,19 @@ pub(crate) struct SortKey {
     node: NodeIx,
 }
 
-/// The inputs for ranks: the policies and the cluster's totals.
+/// The inputs for ranks: the policy and the cluster's totals.
 pub(crate) struct RankContext<'a> {
-    pub(crate) policies: &'a Policies,
+    pub(crate) ranker: &'a Ranker,
     pub(crate) kinds: &'a ResourceKinds,
 }
 
 /// Context for ranks that are valid for one agent in one plan.
 pub(crate) struct AgentRanking<'a> {
-    pub(crate) ranker: RankContext<'a>,
-    pub(crate) agent: Option<&'a AgentView>,
-    pub(crate) random_bits: u64,
+    context: RankContext<'a>,
+    agent: Option<&'a Arc<AgentView>>,
+    random_bits: u64,
+    /// The results of a script so far. A second call would cost as much, and might find the budget used up.
+    known: RefCell<BTreeMap<NodeIx, Rank>>,
 }
 
 #[derive(Clone, Debug)]
@@ -124,6 +133,8 @@ impl Node {
         Self {
             kind,
             salt: salt(&name),
+            display_name: name.strip_prefix('/').map_or_else(|| name.clone(), Arc::from),
+            framework_labels: None,
             name,
             parent,
             depth,
@@ -226,7 +237,20 @@ impl Tree {
         self.nodes[parent].by_name.insert(position, node);
         self.label(parent, position);
         self.mark_stale(node);
+
+        // An only child has no valid rank.
+        if let [first, second] = self.nodes[parent].by_name[..] {
+            self.mark_stale(first);
+            self.mark_stale(second);
+        }
         node
+    }
+
+    /// Sets the name and the labels of a client's framework.
+    pub(crate) fn describe_client(&mut self, leaf: NodeIx, framework: &FrameworkView) {
+        self.nodes[leaf].display_name = framework.name.clone();
+        self.nodes[leaf].framework_labels = Some(framework.labels.clone());
+        self.mark_stale(leaf);
     }
 
     /// The index of a name among the children, or the index at which it would be inserted.
@@ -422,7 +446,7 @@ impl Tree {
     }
 
     /// Updates all outdated ranks and sorted lists.
-    pub(crate) fn refresh(&mut self, ranker: &RankContext<'_>) {
+    pub(crate) fn refresh(&mut self, context: &RankContext<'_>) {
         let mut stale = std::mem::take(&mut self.stale);
         if std::mem::take(&mut self.all_stale) {
             stale.clear();
@@ -432,13 +456,13 @@ impl Tree {
         // While a node is in the list, it can be removed and its number can be reused.
         let mut users = BTreeSet::new();
         for node in stale.drain(..) {
-            self.rerank(node, ranker);
+            self.rerank(node, context);
             let parent = self.nodes.get(node).and_then(|entry| entry.parent);
             users.extend(parent.filter(|parent| self.nodes[*parent].kind == Kind::User));
         }
         for user in users {
             self.follow_first_job(user);
-            self.rerank(user, ranker);
+            self.rerank(user, context);
         }
 
         // Keep the list's memory for the next changes.
@@ -456,17 +480,17 @@ impl Tree {
         self.nodes[user].submitted = submitted;
     }
 
-    fn rerank(&mut self, node: NodeIx, ranker: &RankContext<'_>) {
+    fn rerank(&mut self, node: NodeIx, context: &RankContext<'_>) {
         let Some(entry) = self.nodes.get_mut(node) else { return };
         let Some(parent) = entry.parent else { return };
         entry.stale = false;
 
-        let policy = entry.policy(ranker.policies);
-        if policy.ranking() == Ranking::PerAgent {
+        if context.ranker.ranking() == Ranking::Drawn || self.nodes[parent].by_name.len() == 1 {
             return;
         }
 
-        let rank = entry.refine(policy.rank(&entry.contender(ranker.kinds, None, 0)));
+        let entry = &mut self.nodes[node];
+        let rank = entry.rank_for(context, None, 0);
         let old = entry.sort_key(node);
         let must_move = entry.wanting > 0 && rank != entry.rank;
         entry.rank = rank;
@@ -488,7 +512,7 @@ impl Tree {
         if let Kind::Client(client) = entry.kind {
             return serve(client);
         }
-        if ranking.ranking_below(entry.kind) == Ranking::Cached {
+        if entry.by_name.len() == 1 || ranking.context.ranker.ranking() == Ranking::Cached {
             return entry.order.iter().find_map(|key| self.first(key.node, ranking, serve));
         }
 
@@ -507,7 +531,7 @@ impl Tree {
     /// The sort key of a node among its siblings.
     pub(crate) fn sort_key_in(&self, node: NodeIx, ranking: &AgentRanking<'_>) -> SortKey {
         let entry = &self.nodes[node];
-        SortKey { rank: ranking.rank(entry), ..entry.sort_key(node) }
+        SortKey { rank: ranking.rank(node, entry), ..entry.sort_key(node) }
     }
 
     /// Compares two nodes, neither of which is an ancestor of the other.
@@ -521,7 +545,10 @@ impl Tree {
             let b = &self.nodes[right];
             let deeper = a.depth.cmp(&b.depth);
             if deeper.is_eq() && a.parent == b.parent {
-                return ranking.rank(a).cmp(&ranking.rank(b)).then_with(|| a.label.cmp(&b.label));
+                return ranking
+                    .rank(left, a)
+                    .cmp(&ranking.rank(right, b))
+                    .then_with(|| a.label.cmp(&b.label));
             }
 
             if deeper.is_ge() {
@@ -534,22 +561,20 @@ impl Tree {
     }
 }
 
-impl AgentRanking<'_> {
-    fn rank(&self, node: &Node) -> Rank {
-        let policy = node.policy(self.ranker.policies);
-        match policy.ranking() {
-            Ranking::Cached => node.rank,
-            Ranking::PerAgent => {
-                let random_bits = mix(self.random_bits ^ node.salt);
-                node.refine(policy.rank(&node.contender(self.ranker.kinds, self.agent, random_bits)))
-            }
-        }
+impl<'a> AgentRanking<'a> {
+    /// Creates the context for one agent, or for no particular one.
+    pub(crate) fn new(context: RankContext<'a>, agent: Option<&'a Arc<AgentView>>, random_bits: u64) -> Self {
+        Self { context, agent, random_bits, known: RefCell::default() }
     }
 
-    fn ranking_below(&self, kind: Kind) -> Ranking {
-        match kind {
-            Kind::Own | Kind::User => self.ranker.policies.frameworks.ranking(),
-            Kind::Role | Kind::Client(_) => self.ranker.policies.roles.ranking(),
+    fn rank(&self, node: NodeIx, entry: &Node) -> Rank {
+        match self.context.ranker.ranking() {
+            Ranking::Drawn => entry.rank_for(&self.context, self.agent, mix(self.random_bits ^ entry.salt)),
+            Ranking::PerAgent if self.agent.is_some() => {
+                let mut known = self.known.borrow_mut();
+                *known.entry(node).or_insert_with(|| entry.rank_for(&self.context, self.agent, 0))
+            }
+            Ranking::Cached | Ranking::PerAgent => entry.rank,
         }
     }
 }
@@ -566,37 +591,30 @@ impl Node {
         self.add(&(*kind, amount.wrapping_neg()));
     }
 
-    /// Splits each tier of the policy in two, with services first. Among jobs with equal shares, the oldest
-    /// comes first.
-    fn refine(&self, rank: Rank) -> Rank {
-        Rank {
-            tier: rank.tier.saturating_mul(2).saturating_sub(i64::from(self.is_service)),
-            share: rank.share,
-            allocations: self.submitted.map_or(rank.allocations, |submitted| submitted.0),
-        }
-    }
-
-    fn policy<'a>(&self, policies: &'a Policies) -> &'a dyn Policy {
-        match self.kind {
-            Kind::Role | Kind::Own => &*policies.roles,
-            Kind::User | Kind::Client(_) => &*policies.frameworks,
-        }
-    }
-
-    fn contender<'a>(
-        &'a self,
-        kinds: &'a ResourceKinds,
-        agent: Option<&'a AgentView>,
-        random_bits: u64,
-    ) -> Contender<'a> {
-        Contender {
-            name: &self.name,
+    fn rank_for(&self, context: &RankContext<'_>, agent: Option<&Arc<AgentView>>, random_bits: u64) -> Rank {
+        let kind = match self.kind {
+            Kind::Role | Kind::Own => ContenderKind::Role,
+            Kind::User => ContenderKind::User,
+            Kind::Client(_) => ContenderKind::Framework,
+        };
+        let rank = context.ranker.rank(&Contender {
+            kind,
+            name: &self.display_name,
+            labels: self.framework_labels.as_ref(),
             weight_thousandths: self.preference.weight_thousandths,
             priority: self.preference.priority,
-            usage: kinds.usage(&self.held),
+            usage: context.kinds.usage(&self.held),
             allocations: self.allocations,
             agent,
             random_bits,
+        });
+
+        // Each tier of the policy is split in two, with services first. Among jobs with equal shares, the
+        // oldest comes first.
+        Rank {
+            tier: rank.tier.saturating_mul(2).saturating_sub(i64::from(self.is_service)),
+            share: rank.share,
+            tie_breaker: self.submitted.map_or(rank.tie_breaker, |submitted| submitted.0),
         }
     }
 }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Deserializer, de::Error};
 use serde_path_to_error::Track;
 
 pub use cluster::{InverseOffer, Offer};
-pub use runner::{Failure, StepReport, Verdict, play, play_with};
+pub use runner::{Failure, StepReport, Verdict, play};
 
 use json::with_causes;
 use step::Step;
@@ -38,8 +38,8 @@ pub const TEXT_BYTES_MAX: usize = 64 * 1024 * 1024;
 pub struct Scenario {
     /// Short description of what the scenario tests.
     pub name: String,
-    /// Name of the policy; default `drf`.
-    policy: Option<String>,
+    /// Name of a built-in policy; default `drf`.
+    pub policy: Option<String>,
     /// Time between two ticks; default one second.
     allocation_interval_ms: Option<NonZeroU64>,
     #[serde(default)]

@@ -2,9 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesarch_types::{FrameworkId, Priority, Quantities, Quota, Role, Weight};
+use mesarch_types::{FrameworkId, Millis, Priority, Quantities, Quota, Role, Weight};
 
-use crate::{Policies, allocator::Allocator, index::AgentIx, role_tree::WeightAndPriority};
+use crate::{
+    Policy, ScriptReport, allocator::Allocator, index::AgentIx, policy::Ranker, role_tree::WeightAndPriority,
+};
 
 /// Hosts whose agents may be offered.
 pub(crate) type Whitelist = BTreeSet<Arc<str>>;
@@ -41,7 +43,7 @@ impl Allocator {
             self.update_framework_preference(framework);
         }
 
-        self.set_policies(other.config.policies.clone());
+        self.set_policy(other.config.policy.clone());
         self.set_whitelist(other.whitelist.clone());
     }
 
@@ -105,10 +107,24 @@ impl Allocator {
         }
     }
 
-    /// Changes the policies. The next plan uses them.
-    pub fn set_policies(&mut self, policies: Policies) {
-        self.config.policies = policies;
-        self.tree.mark_all_stale();
+    /// Changes the policy. The next plan uses it.
+    pub fn set_policy(&mut self, policy: Policy) {
+        if !self.ranker.applies(&policy) {
+            self.ranker = Ranker::new(policy.clone());
+            self.config.policy = policy;
+            self.tree.mark_all_stale();
+        }
+    }
+
+    /// Ranks the contenders that have changed, so that a script's faults show even without a plan.
+    pub fn update_ranks(&mut self, now: Millis) {
+        self.now = self.now.max(now);
+        self.refresh_order();
+    }
+
+    /// Returns the work and the faults of the policy's script since it was set.
+    pub fn script_report(&self) -> ScriptReport {
+        self.ranker.report()
     }
 
     /// Returns true if the agent may be offered: it is known, active and on the whitelist.

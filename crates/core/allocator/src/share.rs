@@ -1,7 +1,9 @@
-//! Dominant shares. Only this module uses floating point, and its results are never stored outside the index.
+//! Dominant shares. They use floating point, and are therefore never stored outside the index.
 #![allow(clippy::float_arithmetic, reason = "shares are compared, never stored or sent")]
 
-use std::{cmp::Ordering, fmt};
+use std::{cmp::Ordering, fmt, sync::Arc};
+
+use mesarch_types::Scalar;
 
 /// A weight of one, in thousandths.
 pub(crate) const WEIGHT_ONE: u64 = 1000;
@@ -14,11 +16,17 @@ impl Share {
     /// An empty share.
     pub const NONE: Self = Self(0.0);
 
+    /// Returns `None` if the number is not finite.
+    pub(crate) fn new(number: f64) -> Option<Self> {
+        // The sum turns -0 into 0, which the total order would distinguish.
+        number.is_finite().then_some(Self(number + 0.0))
+    }
+
     /// Divides the share by a weight in thousandths. A weight of zero counts as one thousandth.
     pub fn per_weight(self, weight_thousandths: u64) -> Self {
         match weight_thousandths {
             WEIGHT_ONE => self,
-            weight => Self(self.0 * WEIGHT_ONE as f64 / weight.max(1) as f64),
+            weight => Self(self.0 / (weight.max(1) as f64 / WEIGHT_ONE as f64)),
         }
     }
 
@@ -66,15 +74,22 @@ impl fmt::Display for Share {
 
 /// Held amounts by resource kind, with the cluster's totals.
 #[derive(Clone, Copy, Debug)]
-pub struct Usage<'a> {
+pub(crate) struct Usage<'a> {
+    pub(crate) names: &'a [Arc<str>],
     pub(crate) held: &'a [i64],
     pub(crate) totals: &'a [i64],
     pub(crate) excluded: &'a [bool],
 }
 
 impl Usage<'_> {
+    /// The held amounts by the name of the resource, without zeros.
+    pub(crate) fn amounts(&self) -> impl Iterator<Item = (Arc<str>, Scalar)> {
+        let held = self.names.iter().zip(self.held).filter(|(_, amount)| **amount != 0);
+        held.map(|(name, amount)| (name.clone(), Scalar(*amount)))
+    }
+
     /// Returns the largest share of any resource kind that the cluster has and that is not excluded.
-    pub fn dominant_share(&self) -> Share {
+    pub(crate) fn dominant_share(&self) -> Share {
         let kinds = self.held.iter().zip(self.totals).zip(self.excluded);
         let parts = kinds
             .filter(|((held, total), excluded)| **held > 0 && **total > 0 && !**excluded)
@@ -98,7 +113,7 @@ mod tests {
     use super::*;
 
     fn share(held: &[i64], totals: &[i64], excluded: &[bool]) -> Share {
-        Usage { held, totals, excluded }.dominant_share()
+        Usage { names: &[], held, totals, excluded }.dominant_share()
     }
 
     #[test]

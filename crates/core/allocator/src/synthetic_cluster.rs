@@ -6,7 +6,7 @@ use mesarch_types::{
     parse_resources,
 };
 
-use crate::{Allocator, Config, PlannedOffer, RecoveryCause};
+use crate::{Allocator, Config, PlannedOffer, Policy, RecoveryCause};
 
 /// Size and properties of a synthetic cluster. All agents are alike, and so are all frameworks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,9 +46,10 @@ const AGENT: &str = "cpus:16;mem:65536;disk:1000000;ports:[31000-32000]";
 
 impl SyntheticCluster {
     /// Creates a cluster of this shape without any offers.
-    pub fn new(shape: Shape) -> Self {
+    pub fn new(shape: Shape, policy: Policy) -> Self {
         let shape = Shape { roles: shape.roles.max(1), role_levels: shape.role_levels.max(1), ..shape };
-        let mut allocator = Allocator::new(Config { offers_per_second_max: u32::MAX, ..Config::default() });
+        let mut allocator =
+            Allocator::new(Config { offers_per_second_max: u32::MAX, policy, ..Config::default() });
 
         for number in 0..shape.quota_roles {
             allocator.set_quota(quota(shape, number));
@@ -224,6 +225,8 @@ fn framework(shape: Shape, number: usize) -> FrameworkView {
     let capabilities = [FrameworkCapability::MultiRole, FrameworkCapability::ReservationRefinement];
     FrameworkView {
         id: framework_id(number),
+        name: framework_id(number).as_str().into(),
+        labels: Default::default(),
         suppressed: if is_suppressed { roles.clone() } else { Default::default() },
         roles,
         capabilities: capabilities.into_iter().collect(),

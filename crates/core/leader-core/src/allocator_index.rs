@@ -7,7 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_allocator::{Allocator, IssuedOffer, Reason, RecoveryCause, Registry, Stats, Why};
+use mesarch_allocator::{
+    Allocator, IssuedOffer, Policy, Reason, RecoveryCause, Script, ScriptReport, Stats, Why,
+};
 use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     Change, Holding, LEVEL_2, QuotaAdjustment, Released, ReplicatedFilter, State,
@@ -32,7 +34,6 @@ pub(crate) struct AllocatorIndex {
     borrowers: Option<Borrowers>,
     /// Version of the operator settings.
     pub(crate) settings_version: Epoch,
-    registry: Registry,
     applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
@@ -41,10 +42,10 @@ pub(crate) struct AllocatorIndex {
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
 #[derive(Clone, Debug, Default)]
 struct AppliedSettings {
-    /// Name of the policy; `None` before the first update.
-    policy: Option<String>,
-    /// True if the registry has a policy with this name.
-    is_known: bool,
+    /// The version of the policy's script; `None` for a built-in policy.
+    script: Option<Epoch>,
+    /// The reason why this version of Mesarch cannot use that script, and uses DRF instead.
+    script_error: Option<String>,
     quotas: BTreeSet<Role>,
     roles: BTreeSet<Role>,
     frameworks: BTreeSet<FrameworkId>,
@@ -54,12 +55,10 @@ impl AllocatorIndex {
     /// Builds the index of `state`.
     pub(crate) fn rebuild(config: &Config, state: &State) -> Self {
         let allocator = Allocator::new(config.allocator(state.term()));
-        let registry = config.policies.clone();
         let mut index = Self {
             allocator,
             borrowers: None,
             settings_version: Epoch::default(),
-            registry,
             applied: AppliedSettings::default(),
             conditions: BTreeMap::new(),
         };
@@ -288,17 +287,26 @@ impl AllocatorIndex {
 }
 
 impl AllocatorIndex {
-    /// Returns the name of the configured policy if this leader does not know it. The leader then uses the
-    /// default policy.
-    pub(crate) fn unknown_policy(&self) -> Option<&str> {
-        if self.applied.is_known { None } else { self.applied.policy.as_deref() }
+    pub(crate) fn script_version(&self) -> Option<Epoch> {
+        self.applied.script
+    }
+
+    /// Returns the work and the faults of the policy's script in both allocators.
+    pub(crate) fn script_report(&mut self, now: Millis) -> ScriptReport {
+        let refusal = self.applied.script_error.clone().map(|error| (now, error));
+        let mut report = ScriptReport { last_failure: refusal, ..ScriptReport::default() };
+        for allocator in self.allocators_mut() {
+            allocator.update_ranks(now);
+            report = report.merge(allocator.script_report());
+        }
+        report
     }
 
     fn set_allocation_settings(&mut self, state: &State) {
         for (role, weight) in state.weights() {
             self.allocator.set_weight(role, weight);
         }
-        self.set_policy(state.policy());
+        self.set_policy(state);
         self.set_quotas(state);
         self.set_priorities(state);
         let hosts = state.whitelist().map(|hosts| hosts.cloned().collect());
@@ -306,15 +314,22 @@ impl AllocatorIndex {
         self.settings_version = state.policy_version();
     }
 
-    fn set_policy(&mut self, name: &str) {
-        if self.applied.policy.as_deref() == Some(name) {
+    /// Uses DRF for a policy that another version has accepted, and that this one does not support.
+    fn set_policy(&mut self, state: &State) {
+        let Some(script) = state.policy_script() else {
+            self.applied.script = None;
+            self.applied.script_error = None;
+            return self.allocator.set_policy(Policy::built_in(state.policy()).unwrap_or_default());
+        };
+        if self.applied.script == Some(script.version) {
             return;
         }
 
-        let policies = self.registry.make(name);
-        self.applied.policy = Some(name.to_owned());
-        self.applied.is_known = policies.is_ok();
-        self.allocator.set_policies(policies.unwrap_or_default());
+        let compiled = Script::compile(&script.source);
+        self.applied.script = Some(script.version);
+        self.applied.script_error =
+            compiled.as_ref().err().map(|error| format!("the leader cannot use it, so drf decides: {error}"));
+        self.allocator.set_policy(compiled.map_or(Policy::Drf, |script| Policy::Script(script.into())));
     }
 
     fn set_quotas(&mut self, state: &State) {

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use mesarch_allocator::Registry;
 use mesarch_types::{Millis, Quantities};
 
 /// Timeouts and limits of a leader. Start from [`Config::default`] and check the result with
@@ -49,8 +48,6 @@ pub struct Config {
     /// Time after which an unanswered offer is rescinded if another framework could get its resources; `None`
     /// for never.
     pub offer_timeout: Option<Millis>,
-    /// The allocation policies available by name. The log determines which one is in force.
-    pub policies: Registry,
     /// Minimum resources of an offer, as alternatives of which one must be met. Frameworks can override it.
     /// Empty: no minimum.
     pub min_allocatable: Vec<Quantities>,
@@ -81,7 +78,6 @@ impl Default for Config {
             agent_removal_limit_percent: 50,
             inventory_timeout: Millis::from_secs(30),
             offer_timeout: allocator.offer_timeout,
-            policies: Registry::builtin(),
             min_allocatable: allocator.min_allocatable,
             excluded_names: allocator.excluded_names,
             filter_gpus: allocator.filter_gpus,

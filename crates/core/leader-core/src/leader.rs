@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_allocator::{QueuedClient, Waiter, Why};
+use mesarch_allocator::{Allocator, QueuedClient, ScriptCost, ScriptReport, Waiter, Why};
 use mesarch_state::{
     Change, Command, Effect, Outcome, State,
     command::{ExecutorKey, RecordConditions, RescindOffers},
     model::Attachment,
     open_work_of_framework,
 };
-use mesarch_types::{AgentConditions, AgentId, CommandStamp, FrameworkId, LaunchId, Millis};
+use mesarch_types::{AgentConditions, AgentId, CommandStamp, Epoch, FrameworkId, LaunchId, Millis};
 
 use crate::{
     ack_batcher::AckBatcher,
@@ -24,6 +24,7 @@ use crate::{
     links::Links,
     message::{Input, LinkHandshake, Output, ProposalFailure, ProposalId, ToAgent},
     offer_planner::{PlanInFlight, Planner, rescind_expired},
+    policy_faults::PolicyFaultRecorder,
     proposals::{ProposalKind, ProposalTracker},
     silence::SilenceDetector,
     step_context::StepContext,
@@ -64,6 +65,7 @@ pub(crate) struct Components {
     planner: Planner,
     inverse: InversePlanner,
     waits: WaitRecorder,
+    policy_faults: PolicyFaultRecorder,
     /// True while the timer for repeating the final statuses of operations is set.
     repeats_operations: bool,
 }
@@ -93,6 +95,7 @@ impl Leader {
             planner: Planner::new(index),
             inverse: InversePlanner::new(index),
             waits: WaitRecorder::default(),
+            policy_faults: PolicyFaultRecorder::default(),
             repeats_operations: false,
         };
         let mut leader = Self { shared, components };
@@ -130,7 +133,14 @@ impl Leader {
         };
         others
             .into_iter()
-            .chain([planner, inverse, expiry, review, self.components.waits.next()])
+            .chain([
+                planner,
+                inverse,
+                expiry,
+                review,
+                self.components.waits.next(),
+                self.components.policy_faults.next(),
+            ])
             .flatten()
             .min()
     }
@@ -187,10 +197,11 @@ impl Leader {
         self.components.index.explain(framework, agent, self.shared.now)
     }
 
-    /// Returns the name of the configured policy if this leader does not know it. The leader then uses the
-    /// default policy.
-    pub fn unknown_policy(&self) -> Option<&str> {
-        self.components.index.unknown_policy()
+    /// Returns the version of the policy's script, and its work in this term; `None` for a built-in policy.
+    pub fn script_cost(&self) -> Option<(Epoch, ScriptCost)> {
+        let index = &self.components.index;
+        let report = index.allocators().map(Allocator::script_report).reduce(ScriptReport::merge)?;
+        Some((index.script_version()?, report.cost))
     }
 
     /// The counters of this term.
@@ -300,6 +311,7 @@ impl Components {
         self.waits.run(context, &mut self.index.allocator);
         self.planner.run(context, &mut self.index);
         self.inverse.run(context, &mut self.index);
+        self.policy_faults.run(context, &mut self.index);
     }
 
     fn handle_timer(&mut self, context: &mut StepContext<'_>, timer: Timer) {

@@ -34,12 +34,13 @@ mod links;
 mod message;
 mod offer_planner;
 mod outage;
+mod policy_faults;
 mod proposals;
 mod silence;
 mod step_context;
 mod timers;
 
-pub use mesarch_allocator::{QueuedClient, Registry, Stats as AllocatorStats, Waiter, Why};
+pub use mesarch_allocator::{QueuedClient, ScriptCost, Stats as AllocatorStats, Waiter, Why};
 
 pub use agent_removal::REMOVAL_GUARD_FLOOR;
 pub use allocator_index::IndexError;

@@ -18,7 +18,12 @@ use mesarch_types::{
 };
 use minicbor::{Decode, Encode};
 
-use crate::{apply_context::ApplyContext, machine::State, model::Agent, slot_quota::Adjustments};
+use crate::{
+    apply_context::ApplyContext,
+    machine::State,
+    model::{Agent, PolicyScript},
+    slot_quota::Adjustments,
+};
 
 /// Allocation policy of clusters that have not selected one.
 pub const POLICY_DEFAULT: &str = "drf";
@@ -46,6 +51,9 @@ pub(crate) struct AllocationPolicy {
     /// Hosts whose agents may be offered; `None` allows all hosts.
     #[cbor(n(5), with = "cbor")]
     pub(crate) whitelist: Option<OrdSet<Arc<str>>>,
+    /// The script with the name `policy`; `None` for a built-in policy.
+    #[cbor(n(6), with = "cbor", default, skip_if = "Option::is_none")]
+    pub(crate) script: Option<Arc<PolicyScript>>,
     /// Consumption of each role with a quota, including offers, without zero amounts. Derived from the agents
     /// and their ledgers.
     #[cbor(skip)]

@@ -37,7 +37,8 @@ pub use agent::{
     RecordConditions, RecordOomKills, RegisterAgent, SetSilence,
 };
 pub use allocation::{
-    ConvertResources, OfferRules, SetPolicy, SetPriorities, SetQuota, SetWeights, SetWhitelist,
+    ConvertResources, OfferRules, RecordPolicyFault, SetPolicy, SetPolicyScript, SetPriorities, SetQuota,
+    SetWeights, SetWhitelist,
 };
 pub use framework::{
     DeactivateFramework, Disconnect, EventsDelivered, ExpireFailover, FrameworkRoles, FrameworkSpec,
@@ -171,9 +172,15 @@ pub enum Command {
     /// Sets the hosts whose agents may be offered, for an operator.
     #[n(27)]
     SetWhitelist(#[n(0)] SetWhitelist),
-    /// Selects the allocation policy, for an operator.
+    /// Selects a built-in allocation policy, for an operator.
     #[n(28)]
     SetPolicy(#[n(0)] SetPolicy),
+    /// Makes a script the allocation policy, for an administrator. Needs feature level 2.
+    #[n(77)]
+    SetPolicyScript(#[n(0)] SetPolicyScript),
+    /// Records the beginning or the end of a fault of that script. A repetition changes nothing.
+    #[n(78)]
+    RecordPolicyFault(#[n(0)] RecordPolicyFault),
     /// Reserves or unreserves resources of an agent, or creates or destroys volumes, for an operator.
     #[n(29)]
     ConvertResources(#[n(0)] ConvertResources),

@@ -272,6 +272,8 @@ impl ApplyContext<'_> {
             Command::SetPriorities(c) => self.set_priorities(c),
             Command::SetWhitelist(c) => Ok(self.set_whitelist(c)),
             Command::SetPolicy(c) => Ok(self.set_policy(c)),
+            Command::SetPolicyScript(c) => Ok(self.set_policy_script(c)),
+            Command::RecordPolicyFault(c) => Ok(self.record_policy_fault(c)),
             Command::ConvertResources(c) => Ok(self.convert_resources(&c)),
             Command::DrainAgent(c) => Ok(self.drain_agent(&c).unwrap_or_else(Outcome::Denied)),
             Command::DeactivateAgent(c) => Ok(self.deactivate_agent(&c).unwrap_or_else(Outcome::Denied)),

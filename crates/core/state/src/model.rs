@@ -10,6 +10,7 @@ mod framework;
 pub(crate) mod ledger;
 mod maintenance;
 mod operation;
+mod policy_script;
 mod security;
 pub mod stack;
 mod task;
@@ -33,6 +34,8 @@ pub use ledger::{Holder, Ledger};
 pub use maintenance::{InverseAnswer, InverseOffer, Machine, MachineId, MachineMode};
 pub(crate) use maintenance::{InverseOfferKey, Maintenance};
 pub use operation::{OPERATION_BYTES_PER_USER_MAX, OPERATIONS_MAX, Operation};
+pub(crate) use policy_script::POLICY_EVENTS_MAX;
+pub use policy_script::{PolicyEvent, PolicyFault, PolicyScript};
 pub use security::{
     AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, Credential, ISSUERS_MAX, JOIN_TOKENS_MAX, KeyFingerprint,
     NODE_IDS_MAX, NodeIdStatus, REMOVED_NAMES_MAX, RULES_PER_ISSUER_MAX, Revocation, SECRETS_MAX,

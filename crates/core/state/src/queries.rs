@@ -16,7 +16,7 @@ use crate::{
     machine::State,
     model::{
         Agent, Attachment, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer, Machine, MachineId,
-        MachineMode, MasterEvent, Offer, Operation, RemovedFramework, Task, TaskKey, TermStart,
+        MachineMode, MasterEvent, Offer, Operation, PolicyScript, RemovedFramework, Task, TaskKey, TermStart,
         UnreachableAgent,
     },
     outcome::CommandRejection,
@@ -504,6 +504,11 @@ impl State {
     /// Returns true unless a whitelist keeps the agent from being offered.
     pub fn is_whitelisted(&self, agent: &Agent) -> bool {
         self.allocation_settings.whitelist.as_ref().is_none_or(|hosts| hosts.contains(&agent.spec.hostname))
+    }
+
+    /// The script of the current allocation policy; `None` if that is built in.
+    pub fn policy_script(&self) -> Option<&PolicyScript> {
+        self.allocation_settings.script.as_deref()
     }
 
     /// Name of the current allocation policy.

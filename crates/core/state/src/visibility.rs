@@ -123,6 +123,7 @@ impl Viewer<'_> {
             pick(&state.allocation_settings.framework_priorities, |id, priority| {
                 visible(id).map(|_| *priority)
             });
+        policy.script = policy.script.as_ref().map(|script| Arc::new(script.redacted()));
         let sees_quota = |role: &Role| self.0.allows(Action::GetQuota, Some(role.as_str()));
         policy.quotas = pick(&policy.quotas, |role, quota| sees_quota(role).then(|| quota.clone()));
         copy

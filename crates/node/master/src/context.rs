@@ -8,7 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesarch_allocator::Registry;
 use mesarch_cluster_view::Health;
 use mesarch_consensus::Handle;
 use mesarch_fault_injection::{Fault, on};
@@ -87,8 +86,6 @@ pub(crate) struct ServerContext {
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) consensus: Handle<CommandResult>,
     pub(crate) exporter: Option<Exporter>,
-    /// Allocation policies that operators can choose from.
-    pub(crate) policies: Registry,
     /// Start time of this process, for display only.
     pub(crate) started: WallMillis,
     pub(crate) uptime: Instant,

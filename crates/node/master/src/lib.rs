@@ -44,7 +44,6 @@ mod shared_limit;
 mod start;
 mod transport;
 
-pub use mesarch_allocator::{Contender, Policies, Policy, Rank, Ranking, Registry};
 pub use mesarch_client::master_discovery::MasterAddress;
 pub use mesarch_http_server::PortOptions;
 pub use mesarch_web_ui::BarColor;

@@ -20,9 +20,11 @@
 mod commit;
 mod measure;
 
+use std::path::PathBuf;
+
 use anyhow::bail;
 use clap::error::ErrorKind;
-use mesarch_allocator::synthetic_cluster::Shape;
+use mesarch_allocator::{Policy, Script, synthetic_cluster::Shape};
 use mesarch_types::FILTERS_MAX;
 
 use crate::{cluster::Logs, report::Report};
@@ -62,6 +64,9 @@ pub(crate) struct Args {
     /// Number of levels in the role hierarchy.
     #[arg(long, default_value_t = 1, value_parser = count(1, 8))]
     depth: u64,
+    /// Use this script as the allocation policy, instead of the built-in DRF.
+    #[arg(long, value_name = "FILE", conflicts_with = "masters")]
+    policy: Option<PathBuf>,
     /// Measure plan_commit_ms instead, with this number of real masters: the time for `--rounds` plans to go
     /// through the log. Each agent has its own connection.
     #[arg(
@@ -133,12 +138,17 @@ pub(crate) async fn run(args: Args, logs: &Logs) -> anyhow::Result<Report> {
     }
     let shape =
         args.shape().unwrap_or_else(|why| clap::Error::raw(ErrorKind::ValueValidation, why + "\n").exit());
+    let policy = match &args.policy {
+        Some(file) => Policy::Script(Script::compile(&std::fs::read_to_string(file)?)?.into()),
+        None => Policy::Drf,
+    };
+
     let mut all = Run::default();
     for _ in 0..args.runs {
         let run = if args.filtered {
-            measure::filtered(shape, args.rounds)?
+            measure::filtered(shape, &policy, args.rounds)?
         } else {
-            measure::full(shape, args.rounds)?
+            measure::full(shape, &policy, args.rounds)?
         };
         all.add(run);
     }
@@ -162,6 +172,10 @@ fn report(args: &Args, shape: Shape, all: Run) -> Report {
     ] {
         report.condition(name, value);
     }
+    report.condition(
+        "policy",
+        args.policy.as_ref().map_or("drf".into(), |file| file.to_string_lossy()).as_ref(),
+    );
     report.condition("suppressed", args.suppressed);
     report.condition("filtered", args.filtered);
     report.condition("masters", 0);
@@ -231,11 +245,12 @@ mod tests {
             "--agents 30 --frameworks 6 --roles each --suppressed 0.5 --reservations 10",
             "--agents 30 --frameworks 6 --roles 3 --quota-roles 3 --depth 3",
         ] {
-            let run = measure::full(shape(line).unwrap(), 2).unwrap();
+            let run = measure::full(shape(line).unwrap(), &Policy::Drf, 2).unwrap();
             assert_eq!((run.cycle_ms.len(), run.take_ms.len(), run.cycle_cpu_ms.len()), (2, 2, 1), "{line}");
             assert!(run.offers > 0 && run.task_end_offers > 0 && run.peak_rss_mb[0] > 1.0, "{line}");
         }
-        let run = measure::filtered(shape("--agents 30 --frameworks 6 --filtered").unwrap(), 2).unwrap();
+        let run = measure::filtered(shape("--agents 30 --frameworks 6 --filtered").unwrap(), &Policy::Drf, 2)
+            .unwrap();
         assert_eq!((run.cycle_ms.len(), run.offers), (2, 0));
     }
 }

@@ -2,7 +2,7 @@
 //! and from the audit trail.
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
-use mesarch_state::model::{AgentEventKind, AuditRecord, Connection, TermStart, stack};
+use mesarch_state::model::{AgentEventKind, AuditRecord, Connection, PolicyEvent, TermStart, stack};
 use mesarch_types::{AgentCondition, AgentConditions, CommandStamp, Reason, WallMillis};
 
 use crate::{
@@ -87,6 +87,14 @@ fn of_term_start(start: &TermStart) -> Option<Event> {
     }
     let name = if start.election.is_some() { "elected" } else { "resumed" };
     Some(Event { detail, ..of_master(leader, start.at, name) })
+}
+
+fn of_policy(name: &str, record: &PolicyEvent) -> Event {
+    Event {
+        kind: "policy".to_owned(),
+        detail: record.message.clone().unwrap_or_default(),
+        ..event(Kind::Unspecified, name, name.to_owned(), record.at, record.name())
+    }
 }
 
 fn of_stack(name: &str, record: &stack::Event) -> Event {
@@ -198,6 +206,9 @@ impl View {
                 events.extend(self.state.term_starts().iter().filter_map(of_term_start));
                 for record in self.state.master_events() {
                     events.push(of_master(record.node, record.at, record.name()));
+                }
+                for record in self.state.policy_script().iter().flat_map(|script| &script.events) {
+                    events.push(of_policy(self.state.policy(), record));
                 }
                 // The events of tasks cover those of single instances.
                 for row in self.stacks().iter().filter(|row| row.shows_instances) {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use mesarch_proto::cluster::{Kind, Problem, master, problem::Code};
-use mesarch_state::model::stack::Fingerprint;
+use mesarch_state::model::{PolicyFault, stack::Fingerprint};
 use mesarch_types::{Millis, Reason, Source, TaskState, WallMillis, text::first_few};
 
 use crate::{
@@ -89,6 +89,8 @@ impl View {
 
         problems.extend(self.frequent_elections(health.now_ms));
         problems.extend(held_removals(health));
+        problems.extend(self.policy_problem(PolicyFault::Failing));
+        problems.extend(self.policy_problem(PolicyFault::OverBudget));
         problems.extend(self.forwarder_problems(&health.forwarders));
         problems.extend(self.cached_row_problems.get_or_init(|| self.of_rows()).iter().cloned());
 
@@ -121,6 +123,26 @@ impl View {
             "`mesarch events elected` has the cause of each election",
         );
         Some(about(found, Kind::Master, [""; 0], Some(recent[0].at)))
+    }
+
+    fn policy_problem(&self, fault: PolicyFault) -> Option<Problem> {
+        let since = self.state.policy_script()?.present(fault)?.at;
+        let name = self.state.policy();
+        let found = match fault {
+            PolicyFault::Failing => problem(
+                Code::PolicyFailing,
+                format!("The allocation policy {name} fails for some roles or frameworks"),
+                "They come last, and get only what the others leave",
+                "`mesarch policy get` shows the error. Set a corrected file, or run `mesarch policy set drf`",
+            ),
+            PolicyFault::OverBudget => problem(
+                Code::PolicyOverBudget,
+                format!("The allocation policy {name} needs more operations than its budget allows"),
+                "The policy drf then decides for a second",
+                "`mesarch policy get` shows the cost. A policy is cheaper if it is shorter, or does not use `agent`",
+            ),
+        };
+        Some(Problem { since: Some(seconds(since)), ..found })
     }
 
     fn of_rows(&self) -> Vec<Problem> {
@@ -559,7 +581,9 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
             "Its log has both addresses. Restart it with the old one, or run `mesarch members update`";
         problem(Code::MasterMisplaced, cause, "It cannot work as the leader", remedy)
     } else if state == master::State::Unreachable && !is_blocked {
-        let remedy = "Check its process and the network. The runbook says how to replace a lost machine";
+        // From here, a failed link between two sites looks the same as the loss of one.
+        let remedy = "It may still run behind a failed network link, so check that link and its process. Only a \
+                      machine that is lost for good needs a replacement";
         problem(Code::MasterUnreachable, format!("{name} is unreachable"), consequence, remedy)
     } else if vitals.lacks_resources {
         let cause = format!("{name} lacks disk space, memory or file descriptors");

@@ -118,11 +118,8 @@ impl Allocator {
 
     /// Compares two clients in the policy's order, for no particular agent.
     pub(crate) fn compare_clients(&self, left: ClientIx, right: ClientIx) -> Ordering {
-        let ranking = AgentRanking {
-            ranker: RankContext { policies: &self.config.policies, kinds: &self.kinds },
-            agent: None,
-            random_bits: mix(self.config.seed ^ mix(self.sequence)),
-        };
+        let context = RankContext { ranker: &self.ranker, kinds: &self.kinds };
+        let ranking = AgentRanking::new(context, None, mix(self.config.seed ^ mix(self.sequence)));
         self.tree.compare(self.clients.get(left).leaf, self.clients.get(right).leaf, &ranking)
     }
 

@@ -3,15 +3,12 @@ use std::collections::BTreeSet;
 use mesarch_types::role::ROLE_DEPTH_MAX;
 
 use super::*;
+use crate::Policy;
 
 fn with_ranking<T>(use_it: impl FnOnce(&AgentRanking<'_>) -> T) -> T {
-    let policies = Policies::default();
+    let ranker = Ranker::new(Policy::Drf);
     let kinds = ResourceKinds::new(BTreeSet::new());
-    use_it(&AgentRanking {
-        ranker: RankContext { policies: &policies, kinds: &kinds },
-        agent: None,
-        random_bits: 0,
-    })
+    use_it(&AgentRanking::new(RankContext { ranker: &ranker, kinds: &kinds }, None, 0))
 }
 
 /// Creates a tree of frameworks, given as `(role, framework)` and numbered in this order. All want offers.
@@ -36,7 +33,7 @@ fn refresh(tree: &mut Tree) {
     let mut kinds = ResourceKinds::new(BTreeSet::new());
     let cpus = kinds.number(&Arc::from("cpus"));
     kinds.add_total(&[(cpus, 100)]);
-    tree.refresh(&RankContext { policies: &Policies::default(), kinds: &kinds });
+    tree.refresh(&RankContext { ranker: &Ranker::new(Policy::Drf), kinds: &kinds });
 }
 
 fn order(tree: &Tree) -> Vec<u32> {

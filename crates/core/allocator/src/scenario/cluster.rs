@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
+    sync::Arc,
 };
 
 use mesarch_types::{
@@ -16,7 +17,7 @@ use super::{
     json::FromJson,
     step::{AddAgent, Framework, SetQuota, Step, UpdateAgent},
 };
-use crate::{Allocator, Config, PlannedOffer, Policies, RecoveryCause};
+use crate::{Allocator, Config, PlannedOffer, Policy, RecoveryCause};
 
 /// Maximum number of agents that one step adds.
 const AGENTS_PER_STEP_MAX: u64 = 1_000_000;
@@ -104,7 +105,7 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(scenario: &Scenario, policies: Policies) -> Self {
+    pub(super) fn new(scenario: &Scenario, policy: Policy) -> Self {
         let options = &scenario.options;
         let default = Config::default();
         let interval = scenario.allocation_interval_ms.map_or(Millis(1000), |ms| Millis(ms.get()));
@@ -116,7 +117,7 @@ impl Cluster {
             offers_per_second_max: u32::MAX,
             filter_gpus: options.filter_gpu_resources.unwrap_or(default.filter_gpus),
             region: options.region.clone(),
-            policies,
+            policy,
             seed: options.seed,
             ..default
         };
@@ -369,6 +370,8 @@ impl Cluster {
         let capabilities = [FrameworkCapability::MultiRole, FrameworkCapability::ReservationRefinement];
         let view = FrameworkView {
             id: step.id.clone(),
+            name: step.id.as_str().into(),
+            labels: Arc::default(),
             roles: BTreeSet::new(),
             suppressed: BTreeSet::new(),
             capabilities: capabilities.into_iter().collect(),
@@ -394,6 +397,8 @@ impl Cluster {
     fn change_framework(&mut self, old: FrameworkView, step: &Framework) -> Result<(), Refused> {
         let view = FrameworkView {
             id: old.id,
+            name: old.name,
+            labels: step.labels.clone().map_or(old.labels, Arc::new),
             roles: step.roles.clone().unwrap_or(old.roles),
             suppressed: step.suppressed_roles.clone().unwrap_or(old.suppressed),
             capabilities: step.capabilities.unwrap_or(old.capabilities),

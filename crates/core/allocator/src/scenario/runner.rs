@@ -10,7 +10,7 @@ use super::{
     expect::{Mismatch, NewOffers, check},
     step::Step,
 };
-use crate::Registry;
+use crate::{Allocator, OPERATIONS_PER_SECOND_MAX, Policy};
 
 /// Result of one step. Its [`fmt::Display`] output is a line with one JSON object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -53,17 +53,13 @@ impl Verdict {
     }
 }
 
-/// Runs a scenario with the included policies. Calls `report` for every step that made offers or inverse
-/// offers.
-pub fn play(scenario: &Scenario, report: &mut dyn FnMut(StepReport)) -> Verdict {
-    play_with(&Registry::builtin(), scenario, report)
-}
-
-/// Runs a scenario with the policies of a registry.
-pub fn play_with(registry: &Registry, scenario: &Scenario, report: &mut dyn FnMut(StepReport)) -> Verdict {
+/// Runs a scenario with `policy`, or else with its own. Calls `report` for every step that made offers or
+/// inverse offers. A step also fails if the policy's script does.
+pub fn play(scenario: &Scenario, policy: Option<Policy>, report: &mut dyn FnMut(StepReport)) -> Verdict {
     let name = scenario.name.clone();
-    let policies = match registry.make(scenario.policy.as_deref().unwrap_or("drf")) {
-        Ok(policies) => policies,
+    let own = || Policy::built_in(scenario.policy.as_deref().unwrap_or("drf"));
+    let policy = match policy.map_or_else(own, Ok) {
+        Ok(policy) => policy,
         Err(error) => {
             let failure =
                 Failure { step: 0, expected: "a policy that there is".to_owned(), got: error.to_string() };
@@ -71,12 +67,12 @@ pub fn play_with(registry: &Registry, scenario: &Scenario, report: &mut dyn FnMu
         }
     };
 
-    let mut cluster = Cluster::new(scenario, policies);
+    let mut cluster = Cluster::new(scenario, policy);
     let mut new_offers = NewOffers::default();
     for (step, number) in scenario.steps.iter().zip(1..) {
         let outcome = run(step, &mut cluster, &mut new_offers);
         report_step(number, &mut cluster, &mut new_offers, report);
-        if let Err(Mismatch { expected, got }) = outcome {
+        if let Err(Mismatch { expected, got }) = check_script(&cluster.allocator).and(outcome) {
             return Verdict { name, failure: Some(Failure { step: number, expected, got }) };
         }
     }
@@ -97,6 +93,18 @@ fn run(step: &Step, cluster: &mut Cluster, new_offers: &mut NewOffers) -> Result
         && cluster.step(step).is_ok()
     {
         return Err(Mismatch { expected: "a refusal".to_owned(), got: "the step was done".to_owned() });
+    }
+    Ok(())
+}
+
+fn check_script(allocator: &Allocator) -> Result<(), Mismatch> {
+    let report = allocator.script_report();
+    if let Some((_, got)) = report.last_failure {
+        return Err(Mismatch { expected: "a rank from the policy".to_owned(), got });
+    }
+    if report.last_overrun.is_some() {
+        let expected = format!("at most {OPERATIONS_PER_SECOND_MAX} operations of the policy in one second");
+        return Err(Mismatch { expected, got: "more; in a cluster, drf would decide instead".to_owned() });
     }
     Ok(())
 }

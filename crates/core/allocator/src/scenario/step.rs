@@ -145,6 +145,8 @@ pub(super) struct Framework {
     #[serde(default, deserialize_with = "FromJson::from_json")]
     pub(super) constraints: Option<BTreeMap<Role, Constraints>>,
     pub(super) active: Option<bool>,
+    /// The values of each key.
+    pub(super) labels: Option<BTreeMap<String, BTreeSet<String>>>,
     #[serde(default, deserialize_with = "FromJson::from_json")]
     pub(super) used: Used<AgentId>,
 }

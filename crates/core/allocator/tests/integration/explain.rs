@@ -1,6 +1,6 @@
 //! Tests the explanations for missing offers.
 
-use mesarch_allocator::{Config, Policies, Reason, StrictPriority, Why};
+use mesarch_allocator::{Config, Policy, Reason, Why};
 use mesarch_types::{
     AgentCapabilities, AgentId, AgentView, BoundedRegex, Constraint, Constraints, FrameworkCapabilities,
     FrameworkCapability, FrameworkId, Millis, Predicate, Priority, Quota, Role, Selector,
@@ -174,7 +174,7 @@ fn quota_limits_and_headroom_are_explained() {
 
 #[test]
 fn the_framework_ahead_in_order_is_named() {
-    let mut world = World::new(Config { policies: Policies::both(StrictPriority), ..Config::default() });
+    let mut world = World::new(Config { policy: Policy::Priority, ..Config::default() });
     world.allocator.set_role_priority(&Role::from("prod"), Priority::new(5).expect("good"));
     world.allocator.set_framework(framework("p", &["prod"]));
     world.allocator.set_framework(framework("t", &["test"]));

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mesarch_allocator::{Allocator, Config, Drf, PlannedOffer, Policies, StrictPriority, WeightedRandom};
+use mesarch_allocator::{Allocator, Config, PlannedOffer, Policy};
 use mesarch_types::{FrameworkId, Millis, Priority, Role, Weight};
 use proptest::{collection::vec, prelude::*};
 
@@ -153,7 +153,7 @@ proptest! {
     #[test]
     fn random_order_depends_only_on_seed_and_plan(seed in any::<u64>(), agents in 20..60usize, frameworks in 2..6usize) {
         let deal = |seed: u64, backwards: bool| {
-            let config = Config { policies: Policies::both(WeightedRandom), seed, ..Config::default() };
+            let config = Config { policy: Policy::Random, seed, ..Config::default() };
             let mut allocator = Allocator::new(config);
             let turned = |count: usize, place: usize| if backwards { count - 1 - place } else { place };
             for place in 0..frameworks {
@@ -177,8 +177,8 @@ proptest! {
         priorities in vec(-3..4i64, 2..6),
         held in vec(0..4i64, 6),
     ) {
-        let build = |policies: Policies| {
-            let mut allocator = Allocator::new(Config { policies, ..Config::default() });
+        let build = |policy: Policy| {
+            let mut allocator = Allocator::new(Config { policy, ..Config::default() });
             for (place, priority) in priorities.iter().enumerate() {
                 allocator.set_framework(framework(&name(place), &[role(place).as_str()]));
                 allocator.set_role_priority(&role(place), Priority::new(*priority).expect("in range"));
@@ -193,13 +193,13 @@ proptest! {
             allocator
         };
         for (from, to) in [
-            (Policies::both(Drf), Policies::both(StrictPriority)),
-            (Policies::both(WeightedRandom), Policies::both(Drf)),
-            (Policies::both(StrictPriority), Policies::both(WeightedRandom)),
+            (Policy::Drf, Policy::Priority),
+            (Policy::Random, Policy::Drf),
+            (Policy::Priority, Policy::Random),
         ] {
             let mut changed = build(from);
             let mut fresh = build(to.clone());
-            changed.set_policies(to);
+            changed.set_policy(to);
             prop_assert_eq!(changed.plan(Millis::ZERO, MANY), fresh.plan(Millis::ZERO, MANY));
         }
     }
@@ -207,7 +207,7 @@ proptest! {
 
 #[test]
 fn starving_low_priority_frameworks_are_counted() {
-    let config = Config { policies: Policies::both(StrictPriority), ..Config::default() };
+    let config = Config { policy: Policy::Priority, ..Config::default() };
     let mut world = World::new(config);
     world.allocator.set_role_priority(&Role::from("prod"), Priority::new(1).expect("in range"));
     world.add_framework("p", &["prod"]);
@@ -252,7 +252,7 @@ fn the_queue_has_a_framework_with_a_size_until_it_declines() {
 
 #[test]
 fn a_framework_of_higher_priority_is_first_within_its_role() {
-    let mut world = World::new(Config { policies: Policies::both(StrictPriority), ..Config::default() });
+    let mut world = World::new(Config { policy: Policy::Priority, ..Config::default() });
     world.allocator.set_framework_priority(&FrameworkId::from("z"), Priority::new(3).expect("in range"));
     world.add_framework("a", &["r"]);
     world.add_framework("z", &["r"]);

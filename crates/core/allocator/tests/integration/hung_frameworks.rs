@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mesarch_allocator::{Allocator, Config, IssuedOffer, PlannedOffer, RecoveryCause, Registry};
+use mesarch_allocator::{Allocator, Config, IssuedOffer, PlannedOffer, Policy, RecoveryCause};
 use mesarch_types::{FrameworkView, Millis, OfferId, Quantities, Quota};
 
 use crate::world::{MANY, agent, framework, holding, r};
@@ -88,10 +88,9 @@ fn worker() -> FrameworkView {
 
 #[test]
 fn a_framework_that_revives_waits_one_timeout_under_each_policy() {
-    let registry = Registry::builtin();
-    for name in registry.names() {
+    for name in Policy::BUILT_IN {
         let mut cluster = Cluster::new();
-        cluster.allocator.set_policies(registry.make(name).expect("built in"));
+        cluster.allocator.set_policy(Policy::built_in(name).expect("built in"));
         cluster.add_agent("a");
         cluster.revive("worker");
         assert!(cluster.seconds_until_offers("worker", 1) <= TIMEOUT, "{name}");

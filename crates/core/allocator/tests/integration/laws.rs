@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use mesarch_allocator::{Allocator, Config, Contender, PlannedOffer, Policies, Policy, Rank, RecoveryCause};
+use mesarch_allocator::{Allocator, Config, PlannedOffer, Policy, RecoveryCause, Script};
 use mesarch_types::{
     AgentId, AgentView, Attribute, AttributeValue, Constraint, Constraints, FrameworkCapability, FrameworkId,
     FrameworkView, Millis, PatternCache, Predicate, Quantities, Quota, RefuseFilter, Resources, Role, Scalar,
@@ -17,18 +17,11 @@ use crate::reference::{self, Facts};
 use crate::world::{self, Holding, MANY, agent, framework, r};
 
 /// DRF without the number of allocations, which a rebuilt index does not know.
-#[derive(Debug)]
-struct SharesOnly;
-
-impl Policy for SharesOnly {
-    fn rank(&self, contender: &Contender<'_>) -> Rank {
-        let share = contender.usage.dominant_share().per_weight(contender.weight_thousandths);
-        Rank { share, ..Rank::default() }
-    }
-}
+const SHARES_ONLY: &str = "const INTERFACE = 1; rank(0, contender.dominant_share / contender.weight, 0)";
 
 fn config() -> Config {
-    Config { policies: Policies::both(SharesOnly), ..Config::default() }
+    let script = Script::compile(SHARES_ONLY).expect("a valid script");
+    Config { policy: Policy::Script(script.into()), ..Config::default() }
 }
 
 const TOTALS: [&str; 5] = [

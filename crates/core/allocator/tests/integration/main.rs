@@ -13,5 +13,6 @@ mod reader;
 mod reading;
 mod reference;
 mod scenario_files;
+mod scripts;
 mod shared;
 mod world;

@@ -77,7 +77,7 @@ fn output_is_a_line_for_each_step_that_made_offers() {
         {"expect": []}]}"#;
     let asked = r#"{"framework":"f","agent":"n1"}"#;
     let mut lines = Vec::new();
-    let verdict = scenario::play(&scenario::read(text).expect("a scenario"), &mut |report| {
+    let verdict = scenario::play(&scenario::read(text).expect("a scenario"), None, &mut |report| {
         lines.push(report.to_string())
     });
     let offer = r#"{"framework":"f","role":"a","agent":"n1","resources":"cpus:1;mem:64"}"#;
@@ -98,7 +98,7 @@ fn output_is_a_line_for_each_step_that_made_offers() {
 #[test]
 fn an_unknown_policy_fails_before_the_first_step() {
     let scenario = scenario::read(r#"{"name": "x", "policy": "fifo", "steps": []}"#).expect("a scenario");
-    let verdict = scenario::play(&scenario, &mut |_| {});
+    let verdict = scenario::play(&scenario, None, &mut |_| {});
     assert!(
         verdict
             .to_string()

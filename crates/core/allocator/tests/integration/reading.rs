@@ -42,7 +42,7 @@ pub fn read_and_play(text: &str) {
     match scenario::read(text) {
         Ok(scenario) if !text.contains("\"count\"") => {
             let verdict =
-                scenario::play(&scenario, &mut |report| assert!(report.to_string().starts_with('{')));
+                scenario::play(&scenario, None, &mut |report| assert!(report.to_string().starts_with('{')));
             assert_eq!(verdict.passed(), verdict.to_string().starts_with("PASS "));
             serde_json::to_string(&verdict).expect("JSON");
         }

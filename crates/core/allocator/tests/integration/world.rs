@@ -40,6 +40,8 @@ pub(crate) fn agent(id: &str, total: Resources) -> AgentView {
 pub(crate) fn framework(id: &str, roles: &[&str]) -> FrameworkView {
     FrameworkView {
         id: FrameworkId::from(id),
+        name: id.into(),
+        labels: Default::default(),
         roles: roles.iter().copied().map(Role::from).collect(),
         suppressed: Default::default(),
         capabilities: FrameworkCapabilities::NONE

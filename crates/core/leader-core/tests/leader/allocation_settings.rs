@@ -6,8 +6,8 @@ use mesarch_leader_core::{Config, Leader};
 use mesarch_state::{
     Command, Outcome,
     command::{
-        AcceptOffers, ConvertResources, Launch, OfferRules, Refuse, SetPolicy, SetPriorities, SetQuota,
-        SetWhitelist, Subscribe, TaskSpec, ValidatedTask,
+        AcceptOffers, ConvertResources, Launch, OfferRules, Refuse, SetPolicy, SetPolicyScript,
+        SetPriorities, SetQuota, SetWhitelist, Subscribe, TaskSpec, Teardown, ValidatedTask,
     },
 };
 use mesarch_types::{
@@ -153,18 +153,77 @@ fn policy_and_priorities_apply_after_a_failover() {
     );
     let why = cluster.leader.as_mut().expect("leading").explain(&first, None, cluster.now);
     assert_eq!(why.len(), 2, "nothing is free, and another framework has the offer: {why:?}");
-    assert_eq!(check(&cluster).unknown_policy(), None);
+    check(&cluster);
 }
 
 #[test]
-fn a_leader_without_the_policy_uses_the_default_and_reports_it() {
+fn a_leader_without_the_policy_uses_the_default() {
     let mut cluster = Cluster::new(Config::default());
     cluster.command(Command::SetPolicy(SetPolicy { name: "theirs".into() }));
     let (framework, _) = cluster.subscribe(subscription("eng", 600));
     cluster.register(1);
     cluster.pass(5);
     assert_eq!(offered(&cluster, &framework), "cpus:4;mem:4096");
-    assert_eq!(check(&cluster).unknown_policy(), Some("theirs"));
+}
+
+fn set_script(cluster: &mut Cluster, source: &str) {
+    let script = SetPolicyScript { name: "own.rhai".into(), source: source.into(), author: "ann".to_owned() };
+    cluster.command(Command::SetPolicyScript(script));
+}
+
+fn policy_events(cluster: &Cluster) -> Vec<&'static str> {
+    cluster.state.policy_script().expect("a script").events.iter().map(|event| event.name()).collect()
+}
+
+#[test]
+fn a_fault_of_a_script_outlasts_idle_times_and_failovers_and_ends_a_minute_after_its_cause() {
+    let mut cluster = Cluster::new(Config::default());
+    set_script(&mut cluster, r#"const INTERFACE = 1; if contender.name == "odd" { throw "no" } rank(0, 0)"#);
+    cluster.subscribe(subscription("eng", 6000));
+    let (odd, _) = cluster.subscribe(subscription("odd", 6000));
+    cluster.pass(2 * SECOND);
+    assert_eq!(policy_events(&cluster), ["failing"]);
+
+    cluster.pass(200 * SECOND);
+    assert_eq!(policy_events(&cluster), ["failing"], "the role is still ranked last");
+
+    cluster.command(Command::Teardown(Teardown { framework: odd }));
+    cluster.fail_over();
+    cluster.pass(55 * SECOND);
+    assert_eq!(policy_events(&cluster), ["failing"]);
+    cluster.pass(10 * SECOND);
+    assert_eq!(policy_events(&cluster), ["failing", "working"]);
+}
+
+#[test]
+fn a_script_beyond_its_budget_is_reported() {
+    let mut cluster = Cluster::new(Config::default());
+    let work = "x += 1;".repeat(2000);
+    set_script(
+        &mut cluster,
+        &format!("const INTERFACE = 1; let zone = agent.zone; let x = 0; {work} rank(0, 0)"),
+    );
+    for number in 0..100 {
+        cluster.subscribe(subscription(&format!("role-{number}"), 600));
+    }
+    for nonce in 1..5 {
+        cluster.register(nonce);
+    }
+
+    cluster.pass(2 * SECOND);
+    assert_eq!(policy_events(&cluster), ["over_budget"]);
+    assert_eq!(cluster.state.offers().count(), 4);
+}
+
+#[test]
+fn a_leader_that_cannot_compile_the_script_uses_the_default_and_reports_it() {
+    let mut cluster = Cluster::new(Config::default());
+    set_script(&mut cluster, "const INTERFACE = 7; rank(0, 0)");
+    let (framework, _) = cluster.subscribe(subscription("eng", 600));
+    cluster.register(1);
+    cluster.pass(2 * SECOND);
+    assert_eq!(offered(&cluster, &framework), "cpus:4;mem:4096");
+    assert_eq!(policy_events(&cluster), ["failing"]);
 }
 
 #[test]

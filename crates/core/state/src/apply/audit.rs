@@ -321,6 +321,17 @@ fn agent_of_volume(state: &State, volume: &VolumeId) -> Option<String> {
     Some(agent_name(state, state.volume(volume)?.location.agent()?))
 }
 
+/// Names the policy. Two versions of a script usually have the same name, so a checksum follows it.
+fn policy(state: &State) -> String {
+    match state.policy_script() {
+        Some(script) => {
+            let checksum = xxhash_rust::xxh3::xxh3_64(script.source.as_bytes()) as u32;
+            format!("{} (checksum {checksum:08x})", state.policy())
+        }
+        None => state.policy().to_owned(),
+    }
+}
+
 fn describe_allocation(state: &State, command: &Command) -> Description {
     match command {
         Command::SetWeights(c) => {
@@ -346,7 +357,9 @@ fn describe_allocation(state: &State, command: &Command) -> Description {
             "whitelist",
             state.whitelist().map_or("all hosts".to_owned(), list),
         ),
-        Command::SetPolicy(_) => Description::new("set_policy", "allocation policy", state.policy()),
+        Command::SetPolicy(_) | Command::SetPolicyScript(_) => {
+            Description::new("set_policy", "allocation policy", policy(state))
+        }
         _ => Description::new("other", "", ""),
     }
 }

@@ -1,10 +1,13 @@
 //! Weights, priorities, whitelist and allocation policy. Quotas are in `quota.rs`.
 
+use std::sync::Arc;
+
 use crate::{
     allocation_policy::ENTRIES_MAX,
     apply_context::ApplyContext,
     change::Change,
-    command::{SetPolicy, SetPriorities, SetWeights, SetWhitelist},
+    command::{RecordPolicyFault, SetPolicy, SetPolicyScript, SetPriorities, SetWeights, SetWhitelist},
+    model::{POLICY_EVENTS_MAX, PolicyEvent, PolicyScript},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -59,7 +62,36 @@ impl ApplyContext<'_> {
 
     pub(crate) fn set_policy(&mut self, c: SetPolicy) -> Outcome {
         self.state.allocation_settings.policy = Some(c.name);
+        self.state.allocation_settings.script = None;
         self.policy_changed();
+        Outcome::Done
+    }
+
+    pub(crate) fn set_policy_script(&mut self, c: SetPolicyScript) -> Outcome {
+        let script = PolicyScript {
+            source: c.source,
+            author: c.author,
+            set_at: self.at.wall,
+            version: self.epoch(),
+            events: Vec::new(),
+        };
+        self.state.allocation_settings.policy = Some(c.name);
+        self.state.allocation_settings.script = Some(Arc::new(script));
+        self.policy_changed();
+        Outcome::Done
+    }
+
+    pub(crate) fn record_policy_fault(&mut self, c: RecordPolicyFault) -> Outcome {
+        let Some(script) = &mut self.state.allocation_settings.script else { return Outcome::Done };
+        if script.version != c.script || script.present(c.fault).is_some() == c.message.is_some() {
+            return Outcome::Done;
+        }
+
+        let events = &mut Arc::make_mut(script).events;
+        if events.len() == POLICY_EVENTS_MAX {
+            events.remove(0);
+        }
+        events.push(PolicyEvent { at: self.at.wall, fault: c.fault, message: c.message });
         Outcome::Done
     }
 

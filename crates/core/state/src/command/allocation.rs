@@ -7,10 +7,12 @@ use std::{
 };
 
 use mesarch_types::{
-    AgentId, Constraints, Conversion, FrameworkId, Priority, Quantities, Quota, Role, Weight, cbor,
+    AgentId, Constraints, Conversion, Epoch, FrameworkId, Priority, Quantities, Quota, Role, Weight, cbor,
 };
 use minicbor::{Decode, Encode};
 use serde::Serialize;
+
+use crate::model::PolicyFault;
 
 /// See [`Command::SetWeights`](super::Command::SetWeights). Other roles keep their weights.
 #[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
@@ -63,6 +65,34 @@ pub struct SetPolicy {
     /// Name of an allocation policy that the proposing leader supports.
     #[cbor(n(0), with = "cbor")]
     pub name: Arc<str>,
+}
+
+/// See [`Command::SetPolicyScript`](super::Command::SetPolicyScript).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct SetPolicyScript {
+    /// Name of the policy, for people.
+    #[cbor(n(0), with = "cbor")]
+    pub name: Arc<str>,
+    /// The text, which the proposing leader has compiled.
+    #[cbor(n(1), with = "cbor")]
+    pub source: Arc<str>,
+    /// The user who sets it.
+    #[n(2)]
+    pub author: String,
+}
+
+/// See [`Command::RecordPolicyFault`](super::Command::RecordPolicyFault).
+#[derive(Clone, Debug, PartialEq, Encode, Decode, Serialize)]
+pub struct RecordPolicyFault {
+    /// The version of the script. The command has no effect on another one.
+    #[n(0)]
+    pub script: Epoch,
+    /// The fault.
+    #[n(1)]
+    pub fault: PolicyFault,
+    /// Its description; `None` if it has ended.
+    #[n(2)]
+    pub message: Option<String>,
 }
 
 /// See [`Command::ConvertResources`](super::Command::ConvertResources).

@@ -6,12 +6,15 @@ use std::{
 };
 
 use imbl::{OrdMap, OrdSet, Vector};
+use mesarch_proto::mesos::v1::FrameworkInfo;
 use mesarch_types::{
     AgentId, ClaimId, Demand, Epoch, ExecutorId, FrameworkCapability, FrameworkId, Millis, OfferId,
     OperationId, OperationState, Reason, Role, Source, StreamId, TaskId, TaskState, Wait, WallMillis, cbor,
-    demand, view::FrameworkView,
+    demand,
+    view::{FrameworkLabels, FrameworkView},
 };
 use minicbor::{Decode, Encode};
+use prost::Message;
 
 use super::Task;
 use crate::command::{FrameworkSpec, OutboxPosition, SlotDemand};
@@ -214,10 +217,27 @@ impl Framework {
         self.waits.iter().filter(move |wait| wait.claim.service == service)
     }
 
+    /// The labels in the framework's description.
+    fn labels(&self) -> FrameworkLabels {
+        // Stacks have none, and change often.
+        if self.is_built_in() {
+            return FrameworkLabels::default();
+        }
+
+        let info = <FrameworkInfo as Message>::decode(self.spec.info.clone()).unwrap_or_default();
+        let mut labels = BTreeMap::<_, BTreeSet<_>>::new();
+        for label in info.labels.unwrap_or_default().labels {
+            labels.entry(label.key).or_default().insert(label.value.unwrap_or_default());
+        }
+        Arc::new(labels)
+    }
+
     /// The framework's data for the allocator.
     pub fn view(&self) -> FrameworkView {
         FrameworkView {
             id: self.id.clone(),
+            name: self.spec.name.clone(),
+            labels: self.labels(),
             roles: self.spec.roles.clone(),
             suppressed: self.suppressed.clone(),
             capabilities: self.spec.capabilities,

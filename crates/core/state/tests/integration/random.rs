@@ -201,6 +201,8 @@ fn kind(command: &Command) -> &'static str {
         Command::SetLevel(_) => "SetLevel",
         Command::RecordLeaderless(_) => "RecordLeaderless",
         Command::RecordMasterEvent(_) => "RecordMasterEvent",
+        Command::SetPolicyScript(_) => "SetPolicyScript",
+        Command::RecordPolicyFault(_) => "RecordPolicyFault",
         Command::EventsDelivered(_) => "EventsDelivered",
         Command::RegisterAgent(_) => "RegisterAgent",
         Command::AttachAgent(c) if c.inventory.is_some() => "AttachAgent with an inventory",
@@ -257,7 +259,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 54] = [
+const KINDS: [&str; 56] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -289,6 +291,7 @@ const KINDS: [&str; 54] = [
     "RecordLeaderless",
     "RecordMasterEvent",
     "RecordOomKills",
+    "RecordPolicyFault",
     "RecordUpdates",
     "RecordWaits",
     "RegisterAgent",
@@ -299,6 +302,7 @@ const KINDS: [&str; 54] = [
     "Revive",
     "Secure",
     "SetPolicy",
+    "SetPolicyScript",
     "SetPriorities",
     "SetQuota",
     "SetSchedule",

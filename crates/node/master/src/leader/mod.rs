@@ -31,10 +31,11 @@ use bytes::Bytes;
 use futures::{FutureExt, future::Shared};
 use mesarch_cluster_view::AllocationHealth;
 use mesarch_consensus::{Handle, ProposalError, ProposeError, ProposeOptions, ReserveUse, Ticket};
-use mesarch_leader_core::{Input, Why};
+use mesarch_leader_core::{Input, ScriptCost, Why};
 use mesarch_proto::mesos::v1::scheduler::Event;
 use mesarch_state::Command;
-use mesarch_types::{AgentId, FrameworkId, Millis, WallMillis};
+use mesarch_types::{AgentId, Epoch, FrameworkId, Millis, WallMillis};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use changed_stacks::ChangedStacks;
@@ -88,6 +89,8 @@ pub(crate) struct LeaderHandle {
     pub(crate) refused_clients: RefusedClients,
     /// The facts of the allocator that operators see. The leader task updates them once per second.
     pub(crate) allocation: ArcSwap<AllocationHealth>,
+    /// The version of the policy's script and its work in this term, which are updated as often.
+    pub(crate) script_cost: Mutex<Option<(Epoch, ScriptCost)>>,
     /// The metrics about the whole cluster, in the format of Prometheus. Empty at the start of the term.
     pub(crate) cluster_metrics: ArcSwap<String>,
     pub(crate) changed_stacks: ChangedStacks,
@@ -172,6 +175,7 @@ impl LeaderHandle {
             commands_may_wait,
             refused_clients: RefusedClients::default(),
             allocation: Default::default(),
+            script_cost: Default::default(),
             cluster_metrics: Default::default(),
             changed_stacks: ChangedStacks::default(),
             router: Default::default(),

@@ -105,12 +105,6 @@ impl Term {
             Err(Ok(panic)) => resume_unwind(panic),
             Err(Err(_never_run)) => return None,
         };
-        if let Some(policy) = core.unknown_policy() {
-            tracing::error!(
-                policy,
-                "this master does not support the cluster's allocation policy and uses the default one"
-            );
-        }
 
         let (outbound, tasks) = mpsc::channel(EFFECT_TASKS_MAX);
         let effects = tokio::spawn(deps.effect_executor.clone().run(leader.clone(), tasks));
@@ -281,6 +275,7 @@ impl Term {
         metrics::unanswered_offers(expired - self.offers_expired, self.core.hoarding_frameworks());
         self.offers_expired = expired;
         self.publish_held_removals();
+        *self.leader.script_cost.lock() = self.core.script_cost();
 
         let queue = self.core.queue(self.clock.now());
         let conditions = self.reported_conditions();

@@ -2,24 +2,40 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use mesarch_allocator::{Policy, Script};
 use mesarch_state::{
     Command,
-    command::{SetPolicy, SetPriorities, SetWhitelist},
+    command::{SetPolicy, SetPolicyScript, SetPriorities, SetWhitelist},
 };
 
 use super::{
     ApiError, Operator,
     validation::{ENTRIES_MAX, check_count, check_unique, invalid},
 };
+use crate::security::authorization::require_admin;
 
+/// Maximum length of the name of a script, in bytes.
+const SCRIPT_NAME_BYTES_MAX: usize = 100;
 /// Maximum number of hosts in a whitelist.
 const HOSTS_MAX: usize = 100_000;
 
 impl Operator<'_> {
-    /// Changes the allocation policy.
+    /// Selects a built-in allocation policy.
     pub(crate) async fn set_policy(&self, name: &str) -> Result<(), ApiError> {
-        self.server.policies.make(name).map_err(invalid)?;
+        Policy::built_in(name).map_err(invalid)?;
         self.commit(Command::SetPolicy(SetPolicy { name: name.into() })).await.map(drop)
+    }
+
+    /// Makes a script the allocation policy, if it compiles and ranks some sample contenders.
+    pub(crate) async fn set_policy_script(&self, name: &str, source: &str) -> Result<(), ApiError> {
+        // Nobody else may make the leader run a script.
+        self.report_refusal(require_admin(&self.context.caller)).await?;
+        check_script_name(name)?;
+        Script::compile(source).map_err(|error| invalid(format!("{name}: {error}")))?;
+
+        let author = self.context.caller.name().to_owned();
+        let script = SetPolicyScript { name: name.into(), source: source.into(), author };
+        self.commit(Command::SetPolicyScript(script)).await.map(drop)
     }
 
     /// Sets the priorities of roles and frameworks, all or none.
@@ -36,6 +52,16 @@ impl Operator<'_> {
         let hosts = hosts.map(whitelist).transpose()?;
         self.commit(Command::SetWhitelist(SetWhitelist { hosts })).await.map(drop)
     }
+}
+
+fn check_script_name(name: &str) -> Result<(), super::Invalid> {
+    if name.is_empty() || name.len() > SCRIPT_NAME_BYTES_MAX || name.contains(char::is_control) {
+        return Err(invalid(format!("name: must have 1 to {SCRIPT_NAME_BYTES_MAX} bytes of printable text")));
+    }
+    if Policy::BUILT_IN.contains(&name) {
+        return Err(invalid(format!("name: {name} is a built-in policy; call the script {name}.rhai")));
+    }
+    Ok(())
 }
 
 fn whitelist(names: Vec<String>) -> Result<BTreeSet<Arc<str>>, super::Invalid> {

@@ -51,6 +51,17 @@ impl EventLog {
             self.write("master", event.name(), &event.node.to_string(), "");
         }
 
+        if let Some((old, new)) = before.policy_script().zip(after.policy_script()) {
+            for event in added(&old.events, &new.events) {
+                self.write(
+                    "policy",
+                    event.name(),
+                    after.policy(),
+                    event.message.as_deref().unwrap_or_default(),
+                );
+            }
+        }
+
         // An entry can change an object several times.
         let mut agents = BTreeSet::new();
         let mut stacks = BTreeSet::new();

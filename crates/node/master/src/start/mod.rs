@@ -15,14 +15,13 @@ use std::{
 };
 
 use futures::future::{BoxFuture, FutureExt};
-use mesarch_allocator::Registry;
+use mesarch_allocator::Policy;
 use mesarch_client::route::public_address_warning;
 use mesarch_consensus::{
     Compaction, Consensus, Handle, ListenAddresses, NodeInfo, Stamp, Timing, Transport, belongs_to_cluster,
     lower_thread_priority,
 };
 use mesarch_http_server::{Admission, BodyReader};
-use mesarch_leader_core::Config;
 use mesarch_mesos_api::MasterIdentity;
 use mesarch_render::{MasterView, RenderPool};
 use mesarch_security::{Identity, SecurityMode};
@@ -71,29 +70,6 @@ use crate::{
 const BACKLOG: u32 = 1 << 16;
 
 /// Optional dependencies of a master, in addition to its [`Options`].
-///
-/// To use your own allocation policy, build your own binary and register the policy there. Operators can then
-/// choose it by name:
-///
-/// ```
-/// use mesarch_master::{Contender, Deps, Policies, Policy, Rank, Registry};
-///
-/// /// Ranks all frameworks equally, so that their names decide the order.
-/// #[derive(Debug)]
-/// struct Alphabet;
-///
-/// impl Policy for Alphabet {
-///     fn rank(&self, _: &Contender<'_>) -> Rank {
-///         Rank::default()
-///     }
-/// }
-///
-/// let mut policies = Registry::builtin();
-/// policies.register("alphabet", || Policies::both(Alphabet))?;
-/// let deps = Deps { policies, ..Deps::default() };
-/// # drop(deps);
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
 #[derive(Debug, Default)]
 pub struct Deps {
     /// Renders `/metrics`. Without an exporter, `/metrics` responds with 404.
@@ -102,9 +78,6 @@ pub struct Deps {
     pub client_listener: Option<TcpListener>,
     /// A bound Raft listener, which replaces [`Options::raft_listen`](field@Options::raft_listen).
     pub raft_listener: Option<TcpListener>,
-    /// Allocation policies that operators can choose from. All masters of a cluster should have the same
-    /// policies.
-    pub policies: Registry,
 }
 
 impl From<Exporter> for Deps {
@@ -204,7 +177,7 @@ impl Master {
         let completed = tokio::task::spawn_blocking(move || defaults::complete(options)).await;
         let mut options = completed.map_err(|error| StartError::Threads(error.into()))??;
         options.validate()?;
-        deps.policies.make(&options.allocator).map_err(OptionsError::Allocator)?;
+        Policy::built_in(&options.allocator).map_err(OptionsError::Allocator)?;
 
         let client = ReservedPort::take("listen", options.listen(), deps.client_listener)?;
         let raft = ReservedPort::take("raft_listen", options.raft_listen(), deps.raft_listener)?;
@@ -278,7 +251,7 @@ impl Master {
             consensus: handle.clone(),
             handles: handles.clone(),
             clock: clock.clone(),
-            config: Config { policies: deps.policies.clone(), ..options.leader_config()? },
+            config: options.leader_config()?,
             initial_policy: options.allocator.as_str().into(),
             feature_level: options.feature_level_max,
             streams: streams.clone(),
@@ -338,7 +311,6 @@ impl Master {
             leadership,
             consensus: handle,
             exporter: deps.exporter,
-            policies: deps.policies,
             started,
             uptime: Instant::now(),
             leader_wait_permits: ServerContext::leader_wait_permits(),

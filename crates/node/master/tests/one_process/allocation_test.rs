@@ -68,7 +68,7 @@ async fn operator_settings_survive_a_failover_and_limit_offers() {
     let roles = vec![RolePriority { role: "ops".into(), priority: 7 }];
     let priorities = SetPrioritiesRequest { roles: roles.clone(), frameworks: Vec::new() };
     operator.set_priorities(priorities).await.expect("set");
-    operator.set_policy(SetPolicyRequest { name: "priority".into() }).await.expect("set");
+    operator.set_policy(SetPolicyRequest { name: "priority".into(), source: None }).await.expect("set");
     operator.reserve(reservation(&agent.id, "ops", 0.5)).await.expect("reserved");
     let mut scheduler = Scheduler::subscribe(cluster.address(old), framework_info("eng"), &[]).await;
     let offer = scheduler.offer().await;
@@ -122,12 +122,15 @@ async fn a_policy_change_persists_and_overrides_the_flag() {
     let mut operator = admin(cluster.address(old)).await;
     let policy = operator.get_policy(GetPolicyRequest {}).await.expect("a response").into_inner().name;
     assert_eq!(policy, "random", "a new cluster uses the policy of the options");
-    let unknown = operator.set_policy(SetPolicyRequest { name: "fifo".into() }).await.expect_err("unknown");
+    let unknown = operator
+        .set_policy(SetPolicyRequest { name: "fifo".into(), source: None })
+        .await
+        .expect_err("unknown");
     assert_eq!(
         (unknown.code(), unknown.message()),
         (Code::InvalidArgument, "policy: there is no \"fifo\", only drf, priority, random")
     );
-    operator.set_policy(SetPolicyRequest { name: "drf".into() }).await.expect("set");
+    operator.set_policy(SetPolicyRequest { name: "drf".into(), source: None }).await.expect("set");
     operator.transfer_leader(TransferLeaderRequest { to: 0 }).await.expect("moved");
     let new = wait_for("another leader", || async {
         let leader = cluster.leader().await;

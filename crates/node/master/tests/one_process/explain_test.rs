@@ -131,7 +131,7 @@ async fn a_changed_policy_applies_after_a_failover() {
     let before = subscribed(cluster.address(old), "a").await;
     let agent = FakeAgent::register(cluster.address(old)).await;
     wait_for_reason(&operator, &before.framework, Some(&agent.id), "holds").await;
-    operator.set_policy(SetPolicyRequest { name: "priority".into() }).await.expect("set");
+    operator.set_policy(SetPolicyRequest { name: "priority".into(), source: None }).await.expect("set");
     let roles = vec![RolePriority { role: "z".into(), priority: 7 }];
     operator.set_priorities(SetPrioritiesRequest { roles, frameworks: Vec::new() }).await.expect("set");
 

@@ -18,7 +18,7 @@ pub(crate) mod login;
 pub(crate) mod logs;
 pub(crate) mod maintenance;
 pub mod members;
-pub(crate) mod policy;
+pub mod policy;
 pub(crate) mod priority;
 pub(crate) mod queue;
 pub(crate) mod quota;

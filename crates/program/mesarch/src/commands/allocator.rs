@@ -6,11 +6,12 @@ use std::process::ExitCode;
 
 use anyhow::Result;
 use mesarch_allocator::scenario::{self, Scenario};
+use mesarch_allocator::{Policy, Script};
 use mesarch_proto::admin::ExplainRequest;
 use mesarch_proto::cluster::Kind;
 
 use mesarch_cli::admin_request::{Output, Target, ask};
-use mesarch_cli::commands::completion;
+use mesarch_cli::commands::{completion, policy::read_script};
 use mesarch_cli::exit_status::usage;
 use mesarch_cli::model::full_id;
 use mesarch_cli::process::{command_runtime, print};
@@ -19,10 +20,11 @@ const EXAMPLES: &str = "\
 Examples:
   mesarch allocator simulate tomorrow.json             run a scenario in virtual time, without a cluster
   mesarch allocator simulate --json scenarios/*.json
+  mesarch allocator simulate tomorrow.json --policy near-data.rhai
   mesarch allocator explain --framework marathon       explain why it has no offers, for all agents
   mesarch allocator explain --framework marathon --agent node7 -o json
 
-simulate exits with 0 if all scenarios pass, 1 if one fails, 2 if a file is not a valid scenario.";
+simulate exits with 0 if all scenarios pass, 1 if one fails, 2 if a scenario or the policy is not valid.";
 
 /// Simulates allocation, and explains missing offers
 #[derive(clap::Args)]
@@ -39,6 +41,9 @@ enum Action {
         /// Scenario files in JSON
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
+        /// Use this built-in policy or script instead of each scenario's own policy
+        #[arg(long, value_name = "NAME|FILE")]
+        policy: Option<PathBuf>,
         /// Print the results as JSON
         #[arg(long)]
         json: bool,
@@ -61,7 +66,7 @@ enum Action {
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.action {
-        Action::Simulate { files, json } => simulate(&files, json),
+        Action::Simulate { files, policy, json } => simulate(&files, policy.as_deref(), json),
         Action::Explain { framework, agent, output, target } => {
             command_runtime()?.block_on(explain(&target, &framework, agent.as_deref(), output))?;
             Ok(ExitCode::SUCCESS)
@@ -70,18 +75,29 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
 }
 
 /// Reads all files before the first scenario runs. If one file is invalid, no scenario runs.
-fn simulate(files: &[PathBuf], json: bool) -> Result<ExitCode> {
+fn simulate(files: &[PathBuf], policy: Option<&Path>, json: bool) -> Result<ExitCode> {
+    let policy = policy.map(read_policy).transpose()?;
     let scenarios = files.iter().map(|file| read(file)).collect::<Result<Vec<Scenario>>>()?;
 
     let mut passed = true;
     for scenario in &scenarios {
         let mut lines = String::new();
-        let verdict = scenario::play(scenario, &mut |report| lines += &format!("{report}\n"));
+        let verdict = scenario::play(scenario, policy.clone(), &mut |report| lines += &format!("{report}\n"));
         passed &= verdict.passed();
         let verdict = if json { serde_json::to_string(&verdict)? } else { verdict.to_string() };
         print(&format!("{lines}{verdict}\n"))?;
     }
     Ok(if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn read_policy(name: &Path) -> Result<Policy> {
+    if let Ok(policy) = Policy::built_in(&name.to_string_lossy()) {
+        return Ok(policy);
+    }
+
+    let script = Script::compile(&read_script(name)?)
+        .map_err(|error| usage(format!("{}: {error}", name.display())))?;
+    Ok(Policy::Script(script.into()))
 }
 
 fn read(file: &Path) -> Result<Scenario> {
@@ -102,7 +118,10 @@ async fn explain(target: &Target, framework: &str, agent: Option<&str>, output: 
 
     match output {
         Output::Table => {
-            let lines: String = reply.why.iter().map(|why| format!("{}\n", why.text)).collect();
+            let mut lines: String = reply.why.iter().map(|why| format!("{}\n", why.text)).collect();
+            if !reply.policy.is_empty() {
+                lines += &format!("the allocation policy is {}\n", reply.policy);
+            }
             print(&lines)
         }
         Output::Json => {

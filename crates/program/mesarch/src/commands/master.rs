@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use mesarch_master::{Master, Options, Registry};
+use mesarch_allocator::Policy;
+use mesarch_master::{Master, Options};
 
 use crate::arguments::named_as_flags;
 use crate::commands::{exit_with_parent, service_logs, service_runtime, unless_repeated};
@@ -96,7 +97,7 @@ async fn serve(options: Options) -> anyhow::Result<ExitCode> {
 }
 
 pub(super) fn checked_options(Arguments { options, security, .. }: Arguments) -> anyhow::Result<Options> {
-    Registry::builtin().make(&options.allocator).map_err(|error| usage(format!("--allocator: {error}")))?;
+    Policy::built_in(&options.allocator).map_err(|error| usage(format!("--allocator: {error}")))?;
     let options = Options {
         join: security.token(&options.data_dir.join(mesarch_storage::SECURITY_FOLDER))?,
         security: security.mode(),

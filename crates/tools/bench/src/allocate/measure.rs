@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 use mesarch_allocator::{
-    PlannedOffer,
+    PlannedOffer, Policy,
     synthetic_cluster::{Shape, SyntheticCluster},
 };
 use mesarch_state::{
@@ -53,8 +53,8 @@ impl Run {
 }
 
 /// Measures rounds in which all resources are declined and offered again, and then single ended tasks.
-pub(super) fn full(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
-    let mut load = SyntheticCluster::new(shape);
+pub(super) fn full(shape: Shape, policy: &Policy, rounds: u64) -> anyhow::Result<Run> {
+    let mut load = SyntheticCluster::new(shape, policy.clone());
     let plans = load.plan();
     load.take(plans);
     let mut run = Run::default();
@@ -93,8 +93,8 @@ fn task_ends(load: &mut SyntheticCluster, run: &mut Run) {
 }
 
 /// Measures plans over all agents while every framework has a filter for every agent.
-pub(super) fn filtered(shape: Shape, rounds: u64) -> anyhow::Result<Run> {
-    let mut load = SyntheticCluster::new(shape);
+pub(super) fn filtered(shape: Shape, policy: &Policy, rounds: u64) -> anyhow::Result<Run> {
+    let mut load = SyntheticCluster::new(shape, policy.clone());
     load.refuse_everything(REFUSE_MS);
     let mut run = Run::default();
     let mut used = Duration::ZERO;
@@ -183,7 +183,8 @@ mod tests {
 
     #[test]
     fn a_plan_is_split_into_proposals_without_loss() {
-        let mut load = SyntheticCluster::new(Shape { agents: 600, frameworks: 3, ..Shape::default() });
+        let mut load =
+            SyntheticCluster::new(Shape { agents: 600, frameworks: 3, ..Shape::default() }, Policy::Drf);
         let plans = load.plan();
         let proposals = propose(plans.clone());
         assert_eq!((plans.len(), proposals.len()), (600, 3));

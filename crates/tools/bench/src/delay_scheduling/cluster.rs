@@ -184,6 +184,8 @@ fn framework(id: &FrameworkId, wants: bool) -> FrameworkView {
     let roles = std::collections::BTreeSet::from([role()]);
     FrameworkView {
         id: id.clone(),
+        name: id.as_str().into(),
+        labels: Default::default(),
         suppressed: if wants { Default::default() } else { roles.clone() },
         roles,
         capabilities: FrameworkCapabilities::from_iter([FrameworkCapability::MultiRole]),

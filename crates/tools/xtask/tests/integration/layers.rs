@@ -49,7 +49,8 @@ const TABLE: &[(&str, &[&str])] = &[
     ("storage", &["fault-injection", "types", "telemetry"]),
     (
         "consensus",
-        &["fault-injection", "storage", "consensus-core", "proto", "types", "security", "telemetry"],
+        // Only the simulation with turmoil uses `state`.
+        &["fault-injection", "storage", "consensus-core", "proto", "types", "security", "telemetry", "state"],
     ),
     ("forwarder", &["types", "proto", "security", "routes"]),
     ("containers", &["types", "proto", "mesos-api", "forwarder"]),

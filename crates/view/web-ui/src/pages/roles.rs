@@ -106,6 +106,9 @@ impl PageContext {
                 "Policy drf: the role with the smallest share for its weight gets offers first.".to_owned()
             }
             "priority" => "Policy priority: the role with the highest priority gets offers first.".to_owned(),
+            other if self.view.state.policy_script().is_some() => {
+                format!("Policy {other}: a script decides which role gets offers first.")
+            }
             other => format!("Policy {other}."),
         };
 

@@ -14,7 +14,7 @@ use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo, TaskStatus
 use mesarch_state::{
     Applied, Command, FEATURE_LEVEL_MAX, State,
     command::*,
-    model::{MachineId, MachineMode, MasterEvent, Task},
+    model::{MachineId, MachineMode, MasterEvent, PolicyFault, Task},
 };
 use mesarch_types::{
     AgentId, BoundedRegex, ClusterId, CommandStamp, Constraint, Constraints, Conversion, Disk, Epoch,

@@ -207,6 +207,16 @@ impl Driver {
                 let hosts = (b < 64).then(|| ["host".into(), "other".into()].into());
                 Command::SetWhitelist(SetWhitelist { hosts })
             }
+            4 if b % 4 == 2 => Command::SetPolicyScript(SetPolicyScript {
+                name: "own.rhai".into(),
+                source: format!("#{{ tier: {c} }}").into(),
+                author: "op".to_owned(),
+            }),
+            4 if b % 4 == 3 => Command::RecordPolicyFault(RecordPolicyFault {
+                script: self.state.policy_script().map(|script| script.version).unwrap_or_default(),
+                fault: if c < 128 { PolicyFault::Failing } else { PolicyFault::OverBudget },
+                message: c.is_multiple_of(2).then(|| "line 1".to_owned()),
+            }),
             4 => Command::SetPolicy(SetPolicy { name: ["drf", "priority"][usize::from(b % 2)].into() }),
             _ => {
                 let weight = Weight::from_thousandths(u64::from(b) + 1).expect("in range");

@@ -259,7 +259,7 @@ impl UiRequest<'_> {
             own_addresses,
             staleness_ms: server.consensus.staleness().and_then(|age| age.as_millis().try_into().ok()),
             cluster: server.options.cluster.clone(),
-            policies: server.policies.names().map(str::to_owned).collect(),
+            policies: mesarch_allocator::Policy::BUILT_IN.map(str::to_owned).into(),
             assets: self.ui.assets.clone(),
             parameters: self.parameters.clone(),
             theme: sign_in::theme(&self.headers),

@@ -219,8 +219,11 @@ impl Admin for Service {
         request: Request<SetPolicyRequest>,
     ) -> Result<Response<SetPolicyReply>, Status> {
         let context = context(&request)?;
-        let name = request.into_inner().name;
-        self.operate(&context, name, async |operator, name| operator.set_policy(&name).await).await?;
+        let set = async |operator: Operator<'_>, SetPolicyRequest { name, source }| match source {
+            Some(source) => operator.set_policy_script(&name, &source).await,
+            None => operator.set_policy(&name).await,
+        };
+        self.operate(&context, request.into_inner(), set).await?;
         Ok(Response::new(SetPolicyReply {}))
     }
 
@@ -228,8 +231,9 @@ impl Admin for Service {
         &self,
         request: Request<GetPolicyRequest>,
     ) -> Result<Response<GetPolicyReply>, Status> {
-        let known = self.server.policies.names().map(str::to_owned).collect();
-        self.read(&request, |state| GetPolicyReply { name: state.policy().to_owned(), known }).await
+        let leader = operator::leader(&self.server).await.map_err(|error| status(&error))?;
+        let cost = *leader.script_cost.lock();
+        self.read(&request, move |state| reply::policy(state, cost)).await
     }
 
     async fn set_whitelist(

@@ -1,5 +1,6 @@
 //! Builds responses for administrators.
 
+use mesarch_allocator::{OPERATIONS_PER_SECOND_MAX, Policy, ScriptCost};
 use mesarch_cluster_view::Health;
 use mesarch_leader_core::Why;
 use mesarch_proto::admin::{
@@ -8,7 +9,7 @@ use mesarch_proto::admin::{
     RoleWeight,
 };
 use mesarch_state::State;
-use mesarch_types::Quantities;
+use mesarch_types::{Epoch, Quantities};
 use tonic::Status;
 
 pub(super) fn weights(state: &State) -> GetWeightsReply {
@@ -61,7 +62,35 @@ pub(super) fn explanation(state: &State, reasons: &[Why]) -> Result<ExplainReply
         let json = serde_json::to_string(reason).map_err(|error| Status::internal(error.to_string()))?;
         why.push(admin::Why { text: mesarch_cluster_view::explanation::sentence(state, reason), json });
     }
-    Ok(ExplainReply { why })
+    Ok(ExplainReply { why, policy: state.policy().to_owned() })
+}
+
+pub(super) fn policy(state: &State, cost: Option<(Epoch, ScriptCost)>) -> admin::GetPolicyReply {
+    let script = state.policy_script().map(|script| {
+        // The leader may not have reported on a new script yet.
+        let (_, cost) = cost.filter(|(version, _)| *version == script.version).unwrap_or_default();
+        let beginnings = script.events.iter().filter_map(|event| {
+            Some(admin::PolicyError {
+                time_ms: event.at.0,
+                kind: event.name().to_owned(),
+                message: event.message.clone()?,
+                is_present: script.present(event.fault) == Some(event),
+            })
+        });
+        admin::PolicyScript {
+            source: script.source.to_string(),
+            author: script.author.clone(),
+            set_at_ms: script.set_at.0,
+            calls: cost.calls,
+            operations: cost.operations,
+            failed_calls: cost.failures,
+            overruns: cost.overruns,
+            operations_per_second_max: OPERATIONS_PER_SECOND_MAX.into(),
+            errors: beginnings.collect(),
+        }
+    });
+    let known = Policy::BUILT_IN.map(str::to_owned).into();
+    admin::GetPolicyReply { name: state.policy().to_owned(), known, script }
 }
 
 pub(super) fn members(health: &Health) -> MembersReply {
