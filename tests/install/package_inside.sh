@@ -85,7 +85,6 @@ check_watchdog() {
 
 check_backups() {
   echo MESARCH_BACKUPS_KEPT=2 >/etc/mesarch/backup.env
-  systemctl enable --now mesarch-backup.timer
   for _ in 1 2 3; do systemctl start mesarch-backup; done
   [[ $(find /var/lib/mesarch/backups -type f | wc -l) = 2 ]]
 }
@@ -118,7 +117,7 @@ check_restore() {
   mv /var/lib/mesarch/master lost
   cp lost/security/cluster.key .
   local backups=(/var/lib/mesarch/backups/*)
-  mesarch snapshot restore "${backups[-1]}" --data-dir /var/lib/mesarch/master
+  mesarch snapshot restore "${backups[-1]}" --cluster-key cluster.key --data-dir /var/lib/mesarch/master
   bash -e restore.sh
   mesarch weights get | grep kept
   mesarch run true

@@ -26,6 +26,7 @@ follow m1 <<'EOF'
 [ "$(mesarch get masters | grep -c 'leader\|follower')" = 3 ]
 mesarch snapshot inspect /var/lib/mesarch/backups/*.snapshot
 ssh m2 systemctl start mesarch-backup
+for host in m1 m2; do ssh -n $host systemctl is-active mesarch-backup.timer; done
 EOF
 
 # Repetitions restart nothing. Only root without a credential gets the keys of a master.

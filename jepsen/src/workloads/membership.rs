@@ -103,6 +103,9 @@ impl Operator {
             // A master with a token adds itself.
             let remaining = if flags.is_empty() { steps } else { &steps[1..] };
             for step in remaining {
+                if *step == Step::Remove && self.admin.is_secure() {
+                    self.return_votes().await?;
+                }
                 if !self.apply_step(*step, &spare).await? {
                     return Ok(());
                 }
@@ -145,6 +148,18 @@ impl Operator {
             }
         }
         Some(flags)
+    }
+
+    /// Promotes the cluster's own masters again. A master that joins takes the vote of one that is down.
+    async fn return_votes(&self) -> anyhow::Result<()> {
+        let list = self.admin.repeat("the members", &["members", "list", "-o", "json"]).await?;
+        let members = members(&serde_json::from_str(&list)?).context("the member list is invalid")?;
+        for (node, is_voter) in members {
+            if !is_voter && node < ID_STRIDE as u64 {
+                self.admin.repeat("a promotion", &["members", "promote", &node.to_string()]).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Repeats a membership change until it succeeds or is pointless. Returns false after [`STEP_WITHIN`].

@@ -18,13 +18,14 @@ const MASTER: &str = include_str!("../../../ops/systemd/mesarch-master.service")
 const AGENT: &str = include_str!("../../../ops/systemd/mesarch-agent.service");
 
 /// Sections whose commands are all run by other tests.
-const FOLLOWED: [&str; 8] = [
+const FOLLOWED: [&str; 9] = [
     "When masters get new addresses",
     "Before work on the leader's machine",
     "When a master's machine is lost",
     "When the cluster has lost history",
     "Look back at an incident",
     "Back up",
+    "Practise a restore",
     "Restore a backup",
     "When a majority of the masters is lost for good",
 ];

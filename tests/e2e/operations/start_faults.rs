@@ -159,6 +159,7 @@ impl Site {
             let mut command =
                 mesarch("", &["snapshot", "restore", "--member", &self.member(2), "--data-dir"])?;
             command.arg(&dir).arg(self.path("backup"));
+            command.arg("--cluster-key").arg(self.path("earlier/security/cluster.key"));
             anyhow::Ok(command)
         };
         let first = command()?.envs(environment).output().await?;

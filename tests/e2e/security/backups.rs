@@ -1,11 +1,13 @@
 //! The retention of backups, and who may download them.
 
+use std::path::Path;
+
 use anyhow::{Result, ensure};
-use mesarch_testkit::{Cluster, cluster::binary};
+use mesarch_testkit::{Cluster, cluster::binary, wait_for};
 use tokio::process::Command;
 
 use super::{administer, administer_with, run_as, secure};
-use crate::support::command::finish;
+use crate::support::command::{finish, run};
 
 async fn second_cluster() -> Result<()> {
     let folder = tempfile::tempdir()?;
@@ -77,4 +79,34 @@ async fn only_administrators_download_the_state_also_if_it_may_be_stale() {
 #[ignore = "slow"]
 async fn backups_of_another_cluster_are_never_deleted() {
     second_cluster().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_outdated_key_is_refused_before_a_restore_and_a_restore_is_audited() -> Result<()> {
+    let mut cluster = Cluster::start(1, 0, secure()).await?;
+    let key = cluster.data_dir(0).join("security/cluster.key").display().to_string();
+    let [old_key, backup, restored] =
+        ["old.key", "backup", "restored"].map(|name| cluster.dir().join(name).display().to_string());
+    std::fs::copy(&key, &old_key)?;
+    administer(&cluster, &["ca", "rotate", "--replace-cluster-key"]).await?;
+    administer(&cluster, &["snapshot", "save", &backup]).await?;
+
+    let inspect = ["snapshot", "inspect", &backup];
+    let restore = ["snapshot", "restore", &backup, "--data-dir", &restored];
+    for command in [&inspect[..], &restore] {
+        let ended = run("", &[command, &["--cluster-key", &old_key]].concat()).await?;
+        ensure!(ended.status == 1 && ended.err.contains("does not open this state"), "{ended:?}");
+    }
+    let without_key = run("", &restore).await?;
+    ensure!(without_key.status == 2 && without_key.err.contains("--cluster-key"), "{without_key:?}");
+    ensure!(!Path::new(&restored).exists(), "a refused restore has written something");
+
+    cluster.masters[0].kill()?;
+    cluster.restore_master_with(0, Path::new(&backup), &[format!("--cluster-key={key}")])?;
+    for command in ["audit", "events"] {
+        let lines = wait_for(command, async || administer(&cluster, &[command]).await.ok()).await?;
+        ensure!(lines.lines().any(|line| line.contains("restore") && line.contains(&backup)), "{lines}");
+    }
+    Ok(())
 }

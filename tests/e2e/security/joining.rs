@@ -182,6 +182,34 @@ async fn an_added_master_replaces_the_member_at_its_address_unless_that_runs() {
     new_disk_without_token().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn machines_that_are_replaced_without_a_removal_never_cost_the_quorum() -> Result<()> {
+    let mut cluster = Cluster::start(3, 0, secure()).await?;
+
+    // Like an autoscaling group, start each new machine before the old one is shut down.
+    for old in 0..3 {
+        let token = administer(&cluster, &["join-token", "create", "master"]).await?;
+        let new = cluster.add_master(&[format!("--join={token}")])?;
+        wait_for("the vote of the new master", async || {
+            let report = cluster.operator().get_json("/v1/members").await.ok()?;
+            let member = &report["members"][new];
+            (member["role"] == "voter" || member["role"] == "leader").then_some(())
+        })
+        .await?;
+        cluster.masters[old].kill()?;
+    }
+
+    wait_for("a change", async || administer(&cluster, &["weights", "set", "eng=2"]).await.ok()).await?;
+    let status = run_as(&cluster, None, &["status"]).await?.out;
+    ensure!(status.matches("does not vote").count() == 2 && status.contains("members remove 1"), "{status}");
+    let audit = administer(&cluster, &["audit", "demote_member"]).await?;
+    ensure!(audit.contains("master 1") && audit.contains("master 2"), "{audit}");
+    let doctor = run_as(&cluster, None, &["doctor"]).await?.out;
+    ensure!(doctor.contains("4 voters survive no more failures than 3"), "{doctor}");
+    Ok(())
+}
+
 /// Prepares a master that has a token and no node id. Returns its index.
 async fn master_without_id(cluster: &mut Cluster) -> Result<usize> {
     let token = administer(cluster, &["join-token", "create", "master"]).await?;

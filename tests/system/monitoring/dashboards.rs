@@ -14,6 +14,8 @@ use crate::support::script::{folder, installed};
 const COMPOSE: &str = include_str!("../../../ops/docker/compose.yml");
 /// The variables that select objects.
 const FILTERS: [&str; 3] = ["$agent", "$role", "$stack"];
+/// A panel that has values only after a minute of outage, which `notifications.rs` waits for.
+pub(super) const SERVICES_DOWN: &str = "Services that are down";
 
 fn dashboards() -> Result<Vec<Value>> {
     let files = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../grafana/dashboards"))?;
@@ -140,7 +142,7 @@ pub(super) async fn check_queries(prometheus: &Prometheus) -> Result<()> {
         {
             check_variable(prometheus, variable).await?;
         }
-        for panel in items(&dashboard["panels"]) {
+        for panel in items(&dashboard["panels"]).filter(|panel| panel["title"] != SERVICES_DOWN) {
             let checked = check_panel(prometheus, panel).await;
             checked.with_context(|| format!("{} {}", dashboard["title"], panel["title"]))?;
             panels += 1;

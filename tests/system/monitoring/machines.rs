@@ -120,7 +120,8 @@ async fn full_disk(disk: &Path) -> Result<()> {
             bytes,
         )?)
     };
-    prometheus.expect(&["MesarchMasterDiskLow", "MesarchAgentDiskLow", "MesarchMasterFull"], fill).await?;
+    let alerts = ["MesarchMasterDiskLow", "MesarchAgentDiskLow", "MesarchMasterFull", "MesarchLeaderFull"];
+    prometheus.expect(&alerts, fill).await?;
     let subscribe = async { Running::start(mesarch(&cluster.addresses()[0], &["run", "--quiet", "true"])?) };
     prometheus.expect(&["MesarchCallsRejected"], subscribe).await.map(drop)
 }

@@ -1,11 +1,13 @@
 //! The files for Prometheus and Grafana. Each alert fires in a real Prometheus for its real cause: `work.rs`
 //! has those about the cluster's work and its failovers, `stacks.rs` those about stacks, and `machines.rs`
 //! those about disks, clocks and limits. `dashboards.rs` checks the dashboards, and `incidents.rs` compares
-//! their values with measurements.
+//! their values with measurements. `notifications.rs` checks what Alertmanager sends.
 
+mod alertmanager;
 mod dashboards;
 mod incidents;
 mod machines;
+mod notifications;
 mod prometheus;
 mod stacks;
 mod work;
@@ -38,6 +40,7 @@ fn each_alert_has_a_severity_a_summary_a_runbook_and_both_tests() {
     let causes = concat!(
         include_str!("incidents.rs"),
         include_str!("machines.rs"),
+        include_str!("notifications.rs"),
         include_str!("stacks.rs"),
         include_str!("work.rs")
     );
@@ -48,7 +51,10 @@ fn each_alert_has_a_severity_a_summary_a_runbook_and_both_tests() {
         let section =
             runbook.split(&format!("\n## {name}\n")).nth(1).expect(name).split("\n## ").next().unwrap();
         let severity = section.split("**").nth(1).expect(name).trim_end_matches('.').to_lowercase();
-        let link = format!("runbook: ops/docs/reference/alerts.md#{}\n", name.to_lowercase());
+        let link = format!(
+            "runbook_url: file:///usr/share/doc/mesarch/ops/docs/reference/alerts.md#{}\n",
+            name.to_lowercase()
+        );
         for (text, part) in [
             (rule, &*format!("severity: {severity}}}")),
             (rule, "summary: "),

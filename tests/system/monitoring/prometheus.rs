@@ -1,7 +1,7 @@
 //! A real Prometheus with the shipped configuration and rules.
 
 use std::fs;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,8 +19,42 @@ pub(super) const RULES: &str = include_str!("../../../ops/prometheus/alerts.yml"
 const ALERT_WITHIN: Duration = Duration::from_secs(60);
 /// Pause before each check of a query. Each check starts a process, and samples change only once a second.
 const QUERY_PAUSE: Duration = Duration::from_millis(100);
+/// An address at which nothing listens.
+const NO_ALERTMANAGER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
-/// The path of `prometheus` or `promtool`.
+/// Divides all durations in a file of Prometheus or Alertmanager, such as `15s` or `1d`, by `factor`.
+pub(super) fn faster(text: &str, factor: u64) -> String {
+    let is_separator = |character: char| !character.is_ascii_alphanumeric();
+    let units = [("s", 1), ("m", 60), ("h", 3600), ("d", 86_400)];
+
+    let mut result = String::new();
+    for piece in text.split_inclusive(is_separator) {
+        let word = piece.trim_end_matches(is_separator);
+        let seconds = units
+            .iter()
+            .find_map(|(unit, seconds)| Some(word.strip_suffix(unit)?.parse::<u64>().ok()? * seconds));
+        match seconds {
+            Some(seconds) => result += &format!("{}ms{}", seconds * 1000 / factor, &piece[word.len()..]),
+            None => result += piece,
+        }
+    }
+    result
+}
+
+/// Returns rules that wait for seconds at most. The tests of `promtool` check the real delays.
+pub(super) fn impatient_rules() -> String {
+    let mut rules = String::new();
+    for line in RULES.lines().filter(|line| !line.trim_start().starts_with("for: ")) {
+        let factor = if line.contains("count_over_time") { 60 } else { 1 };
+        let parts: Vec<_> = line.split("[1m]").map(|part| faster(part, factor)).collect();
+        rules += &(parts.join("[5s]") + "\n");
+    }
+
+    let limits = [("25 * 3600", "5"), ("> 60 * 60", "> 5"), ("> 15 * 60", "> 5"), ("> 500", "> 0")];
+    limits.iter().fold(rules, |rules, (real, low)| rules.replace(real, low))
+}
+
+/// The path of a program of Prometheus or Alertmanager.
 pub(super) async fn program(name: &str) -> Result<PathBuf> {
     Ok(installed("prometheus", "any").await?.join("bin").join(name))
 }
@@ -38,12 +72,21 @@ pub(super) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts Prometheus for a cluster. With a `ca`, it has no token yet. Alerts wait for seconds at most;
-    /// the tests of `promtool` check their delays.
+    /// Starts Prometheus with the [`impatient_rules`]. With a `ca`, it has no token yet.
     pub(super) async fn start(cluster: &Cluster, ca: Option<&str>) -> Result<Self> {
+        Self::start_with(cluster, ca, &impatient_rules(), NO_ALERTMANAGER).await
+    }
+
+    async fn start_with(
+        cluster: &Cluster,
+        ca: Option<&str>,
+        rules: &str,
+        alertmanager: SocketAddr,
+    ) -> Result<Self> {
         let folder = cluster.dir().join("prometheus");
         fs::create_dir(&folder)?;
         let mut config = CONFIG.replace("15s", "1s").replace("30s", "1s");
+        config = config.replace("localhost:9093", &alertmanager.to_string());
         for (number, address) in (1..=3).zip(cluster.addresses().iter().cycle()) {
             config = config.replace(&format!("10.0.0.{number}:5050"), address);
         }
@@ -51,17 +94,8 @@ impl Prometheus {
             config = config.replace("https", "http").replace("ca_file: mesarch-ca.pem", "");
             fs::write(folder.join("mesarch.token"), "none")?;
         }
-        let rules = RULES.lines().filter(|line| !line.trim_start().starts_with("for: "));
         fs::write(folder.join("prometheus.yml"), config)?;
-        fs::write(
-            folder.join("alerts.yml"),
-            rules
-                .collect::<Vec<_>>()
-                .join("\n")
-                .replace("[1m]", "[5s]")
-                .replace("25 * 3600", "5")
-                .replace("> 60 * 60", "> 5"),
-        )?;
+        fs::write(folder.join("alerts.yml"), rules)?;
         fs::write(folder.join("mesarch-ca.pem"), ca.unwrap_or_default())?;
 
         let address = free_address()?;
@@ -81,7 +115,12 @@ impl Prometheus {
 
     /// Starts Prometheus for a cluster without security, and waits until it has scraped all nodes.
     pub(super) async fn watching(cluster: &Cluster) -> Result<Self> {
-        let prometheus = Self::start(cluster, None).await?;
+        Self::alerting(cluster, &impatient_rules(), NO_ALERTMANAGER).await
+    }
+
+    /// Like [`Self::watching`], with these rules, whose alerts go to an Alertmanager.
+    pub(super) async fn alerting(cluster: &Cluster, rules: &str, alertmanager: SocketAddr) -> Result<Self> {
+        let prometheus = Self::start_with(cluster, None, rules, alertmanager).await?;
         prometheus.shows("sum(up)", (cluster.masters.len() + cluster.agents.len()) as f64).await?;
         Ok(prometheus)
     }

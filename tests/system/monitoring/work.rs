@@ -4,7 +4,8 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use mesarch_client::MachineRole;
+use mesarch_client::scheduler::{Options, Scheduler};
+use mesarch_client::{MachineRole, builders::framework};
 use mesarch_testkit::{Cluster, Settings, wait_for};
 use serde_json::Value;
 use tokio::process::Command;
@@ -109,6 +110,29 @@ async fn check_metrics(cluster: &Cluster, prometheus: &Prometheus) -> Result<()>
     Ok(())
 }
 
+/// Lets a role wait for room in the full cluster, although it has a guarantee.
+async fn wait_within_guarantee(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
+    succeed(cluster, "quota set ops --guarantee cpus:1").await?;
+    let wait = succeed(cluster, "run -d --role ops --cpus 1 --mem 32 sleep 600");
+    prometheus.expect(&[r#"MesarchGuaranteeUnmet,role="ops""#], wait).await?;
+    // This role waits too, but is beyond its guarantee.
+    prometheus.wait_for_alert(r#"MesarchGuaranteeUnmet,role="eng""#, false).await
+}
+
+async fn flood(cluster: &Cluster, prometheus: &Prometheus) -> Result<()> {
+    let options = Options::new(cluster.addresses(), framework("noisy"));
+    let scheduler = Scheduler::connect(Options { access: cluster.access().clone(), ..options }).await?;
+    let calls = async {
+        prometheus.shows(r#"count(mesarch_cluster_framework_calls_total{name="noisy"})"#, 1.0).await?;
+        for _ in 0..20 {
+            scheduler.calls().revive(&[]).await?;
+        }
+        Ok(())
+    };
+    prometheus.expect(&[r#"MesarchFrameworkFloods,name="noisy""#], calls).await?;
+    Ok(scheduler.calls().teardown().await?)
+}
+
 async fn lose_masters(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<()> {
     let alerts = ["MesarchMasterDown", "MesarchMasterUnhealthy", "MesarchQuorumAtRisk"];
     let first = prometheus.expect(&alerts, cluster.kill_leader()).await?;
@@ -152,8 +176,7 @@ async fn lose_agents(cluster: &mut Cluster, prometheus: &Prometheus) -> Result<(
     };
     prometheus.expect(&["MesarchNoActiveAgents"], deactivate).await?;
     // The agents are missed all the same, because they have tasks.
-    let alerts =
-        ["MesarchAgentNotScraped", "MesarchAgentMissing", "MesarchManyAgentsMissing", "MesarchTasksLost"];
+    let alerts = ["MesarchAgentMissing", "MesarchManyAgentsMissing", "MesarchTasksLost"];
     prometheus.expect(&alerts, async { cluster.agents.iter_mut().try_for_each(|agent| agent.kill()) }).await
 }
 
@@ -171,11 +194,12 @@ async fn watch_a_cluster() -> Result<()> {
     prometheus.wait_for_alert("MesarchNotDiscovered", true).await?;
     admit(&cluster, &prometheus, 5.0).await?;
     prometheus.wait_for_alert("MesarchNotDiscovered", false).await?;
+    prometheus.wait_for_alert("MesarchWatchdog", true).await?;
 
-    let backup = format!("snapshot save {}", cluster.dir().join("backup").display());
-    prometheus.expect(&["MesarchBackupsStopped"], succeed(&cluster, &backup)).await?;
     let _waiting = fill(&cluster, &prometheus).await?;
     check_metrics(&cluster, &prometheus).await?;
+    wait_within_guarantee(&cluster, &prometheus).await?;
+    flood(&cluster, &prometheus).await?;
     lose_masters(&mut cluster, &prometheus).await?;
     lose_agents(&mut cluster, &prometheus).await?;
     ensure!(agents[0]["has_limits"] == true, "only agents with control groups measure their tasks");
@@ -199,4 +223,29 @@ async fn a_drain_that_waits_for_an_absent_framework_raises_an_alert_and_can_be_t
     prometheus.wait_for_alert("MesarchDrainStuck", true).await?;
     ensure!(succeed(&cluster, "status").await?.contains("waits for absent"));
     succeed(&cluster, "reactivate 1-S0").await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "system: needs Prometheus and OpenSSL"]
+async fn alerts_name_a_certificate_that_expires_and_an_agent_that_only_the_masters_reach() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut openssl = Command::new("openssl");
+    let request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 1 -subj /CN=site \
+                   -addext subjectAltName=DNS:ui.example.org -keyout key -out cert";
+    openssl.args(request.split(' ')).current_dir(&folder);
+    let created = finish(openssl).await?;
+    ensure!(created.status == 0, "{created:?}");
+
+    let flag = |name| format!("--tls-{name}={}", folder.path().join(name).display());
+    let settings = Settings {
+        master_flags: vec![flag("cert"), flag("key"), "--max-agent-ping-timeouts=100".to_owned()],
+        ..secure()
+    };
+    let cluster = Cluster::start(1, 1, settings).await?;
+    let prometheus = Prometheus::start(&cluster, Some(&succeed(&cluster, "ca show").await?)).await?;
+    admit(&cluster, &prometheus, 2.0).await?;
+    prometheus.wait_for_alert("MesarchCertificateExpires", true).await?;
+
+    // A frozen agent fails its scrapes seconds before the masters miss it.
+    prometheus.expect(&["MesarchAgentNotScraped"], async { cluster.agents[0].pause() }).await
 }

@@ -89,7 +89,7 @@ survived() {
 restore_backup() {
   running=$(lock_files)
   kill_server m1
-  mesarch snapshot restore backup --data-dir=m2 --member=2=10.0.0.1:5052/5050
+  mesarch snapshot restore backup --cluster-key=m1/security/cluster.key --data-dir=m2 --member=2=10.0.0.1:5052/5050
   install -D -m 600 m1/security/cluster.key m2/security/cluster.key
   spawn_master m2 hub 10.0.0.1 2
 

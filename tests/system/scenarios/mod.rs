@@ -136,6 +136,9 @@ cases! {
     #[ignore = "system: needs root"]
     machine_checks:
     public_addresses_and_refused_packet_rules_are_reported,
+    a_lost_master_is_named_by_its_host_and_its_problem_leaves_events,
+    an_agent_that_gets_another_address_exits_and_continues_there,
+    the_drill_of_the_runbook_restores_a_backup,
 }
 
 cases! {

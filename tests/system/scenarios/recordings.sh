@@ -62,7 +62,7 @@ continue_cluster() {
 
 restore_backup() {
   mv m1 lost
-  mesarch snapshot restore backup --data-dir=m1 --member=2=10.0.0.1:5052/5050
+  mesarch snapshot restore backup --cluster-key=lost/security/cluster.key --data-dir=m1 --member=2=10.0.0.1:5052/5050
   install -D -m 600 lost/security/cluster.key m1/security/cluster.key
   spawn_master m1 hub 10.0.0.1 2
   eventually prints '^shop .*paused' member stack list

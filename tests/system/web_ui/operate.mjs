@@ -261,8 +261,8 @@ async function members() {
     if (!isDone.test(await textOf(page, "#list"))) await act("/ui/masters", ...question);
     assert.match(await textOf(page, "#list"), isDone);
   });
-  await change(/Master 4\s+Learner/, "Add a master", { member: settings.newMember });
-  await change(/Master 4\s+Voter/, "Promote", {}, "#master-4");
+  await change(/Master 4( \(\S+\))?\s+Learner/, "Add a master", { member: settings.newMember });
+  await change(/Master 4( \(\S+\))?\s+Voter/, "Promote", {}, "#master-4");
   await change(/^(?![^]*Master 4)/, "Remove", { confirm: "master 4" }, "#master-4");
   const next = own % 3 + 1;
   await change(new RegExp(`Master ${next}\\s+Leader`), "Make leader", {}, `#master-${next}`);

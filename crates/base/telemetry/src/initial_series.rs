@@ -40,6 +40,7 @@ const LABELS: &[(&str, &str, &[&str])] = &[
 const STARTED_BY_WRITER: &[&str] = &[
     names::AGENT_TASK_OUTCOMES,
     names::AGENT_TASKS_CPU_SECONDS,
+    names::CLUSTER_FRAMEWORK_CALLS,
     "mesarch_http_",
     "mesarch_network_",
     "mesarch_raft_peer_",

@@ -177,7 +177,7 @@ declare_metrics! {
         "Agents by state, as in `mesarch get agents`.";
     CLUSTER_PROBLEMS = "mesarch_cluster_problems": Gauge in Count by ["code"],
         "Problems by code, as in `mesarch status`.";
-    CLUSTER_AGENT_MISSING = "mesarch_cluster_agent_missing": Gauge in Count by ["agent", "hostname"],
+    CLUSTER_AGENT_MISSING = "mesarch_cluster_agent_missing": Gauge in Count by ["agent", "hostname", "zone"],
         "1 for each of at most 100 unresponsive, disconnected or unreachable agents.";
     CLUSTER_FRAMEWORKS = "mesarch_cluster_frameworks": Gauge in Count by ["state"],
         "Frameworks by state: active, queued or disconnected.";
@@ -188,7 +188,7 @@ declare_metrics! {
     CLUSTER_STACK_PROBLEM = "mesarch_cluster_stack_problem": Gauge in Count by ["stack", "role", "code"],
         "1 for each stack and code of its problems, as in `mesarch status`.";
     CLUSTER_SERVICE_DOWN_SECONDS = "mesarch_cluster_service_down_seconds": Gauge in Seconds by ["stack", "role", "service"],
-        "Time without a ready instance for each service that is down, by stack, service and role.";
+        "Total time without a ready instance for each service that is down, or has been ready again for less than a minute.";
     CLUSTER_INSTANCES_DESIRED = "mesarch_cluster_instances_desired": Gauge in Count by ["stack", "role"],
         "Slots of services that should have an instance, by stack and role.";
     CLUSTER_INSTANCES_READY = "mesarch_cluster_instances_ready": Gauge in Count by ["stack", "role"],
@@ -206,7 +206,17 @@ declare_metrics! {
     ROLE_QUOTA_CONSUMED = "mesarch_role_quota_consumed": Gauge in Count by ["role", "resource"],
         "Allocated and reserved resources of a role with a quota, and of its subroles; cpus in cores, mem and disk in bytes.";
     CLUSTER_BACKUP_TIMESTAMP_SECONDS = "mesarch_cluster_backup_timestamp_seconds": Gauge in Seconds,
-        "Unix time at which the last backup was requested from a leader; missing if the audit log has none.";
+        "Unix time at which `mesarch snapshot save` last stored a backup. Before the first one, the time at which the cluster was created.";
+    CLUSTER_ZONE_LOST = "mesarch_cluster_zone_lost": Gauge in Count by ["zone"],
+        "1 for each zone in which several machines are missing, and no master or agent answers.";
+    CLUSTER_FRAMEWORK_CALLS = "mesarch_cluster_framework_calls_total": Counter in Count by ["framework", "name"],
+        "Calls since a framework last subscribed, without batches of acknowledgements, for the 100 frameworks with the most.";
+    ROLE_GUARANTEE_UNMET_SECONDS = "mesarch_role_guarantee_unmet_seconds": Gauge in Seconds by ["role"],
+        "Age of the longest wait for room of which one task would fit into the unused guarantee of a role; missing if there is none.";
+    RAFT_MEMBER_INFO = "mesarch_raft_member_info": Gauge in Count by ["node", "member", "zone"],
+        "Always 1; `member` is the label `instance` of the master with this node id.";
+    TLS_CERTIFICATE_EXPIRY = "mesarch_tls_certificate_expiry_timestamp_seconds": Gauge in Seconds,
+        "Unix time at which the certificate of --tls-cert that is in use expires; missing without that flag.";
     CLUSTER_QUEUE_ENTRIES = "mesarch_cluster_queue_entries": Gauge in Count by ["cause"],
         "Jobs, services and frameworks that wait for resources, by cause: room, hold, quota or blocked.";
     ROLE_QUEUE_ENTRIES = "mesarch_role_queue_entries": Gauge in Count by ["role"],
@@ -352,8 +362,8 @@ mod tests {
         let mut names: BTreeSet<_> =
             words.filter(|word| word.starts_with("mesarch_") || word.starts_with("process_")).collect();
 
-        // These are a label from discovery, and the start of a pattern for several names.
-        names.retain(|name| !matches!(*name, "mesarch_component" | "mesarch_role_"));
+        // These are a label from discovery, and the starts of patterns for several names.
+        names.retain(|name| *name != "mesarch_component" && !name.ends_with('_'));
         for metric in METRICS {
             names.retain(|name| {
                 !matches!(name.strip_prefix(metric.name), Some("" | "_bucket" | "_sum" | "_count"))
@@ -372,7 +382,8 @@ mod tests {
         for path in
             dashboards.map(|file| file.unwrap().path()).chain([root.join("ops/prometheus/alerts.yml")])
         {
-            let text = fs::read_to_string(&path).unwrap();
+            // The series of last known values have the name of a metric in a label.
+            let text = fs::read_to_string(&path).unwrap().replace("metric=\"", "mesarch_");
             let names = unstable_names(&text);
             assert!(names.is_empty(), "{} uses {names:?}; move them to `METRICS`", path.display());
         }

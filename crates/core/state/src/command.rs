@@ -72,6 +72,15 @@ pub enum Command {
     /// Records the loss or the return of a master. A repetition changes nothing.
     #[n(61)]
     RecordMasterEvent(#[n(0)] crate::model::MasterEvent),
+    /// Records the machine of a master. Needs feature level 2.
+    #[n(79)]
+    RecordMasterHost(#[n(0)] crate::model::MasterHost),
+    /// Reports all present problems, so that their beginnings and ends become events. Needs feature level 2.
+    #[n(80)]
+    RecordProblems(#[n(0)] Vec<crate::model::ProblemReport>),
+    /// Records that an administrator has stored a backup. Needs feature level 2.
+    #[n(81)]
+    RecordBackup,
     /// Reports that events of a framework's outbox, up to a position, have been written to its stream.
     #[n(2)]
     EventsDelivered(#[n(0)] EventsDelivered),

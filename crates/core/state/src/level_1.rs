@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use mesarch_types::{AgentId, FrameworkId, Millis, Role, demand::level_1::Wait};
+use mesarch_types::{AgentId, FrameworkId, Millis, Role, WallMillis, demand::level_1::Wait};
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
@@ -17,7 +17,7 @@ use crate::{
     change::Change,
     model::{
         Agent, TaskKey,
-        stack::{Fingerprint, Instance, Service, SlotId, Stack},
+        stack::{Fingerprint, Instance, Outage, Service, SlotId, Stack},
     },
 };
 
@@ -59,6 +59,16 @@ impl Service {
 }
 
 impl State {
+    /// Returns the outage that a service has recorded at level 1, where each ready instance ends it.
+    pub(crate) fn outage_of_level_1(&self, service: &Service) -> Option<Outage> {
+        service.outage_since_of_level_1.map(|since| Outage::since(self.wall_time(since)))
+    }
+
+    /// Returns the time at which a backup was last requested. Level 1 does not know whether it was stored.
+    pub(crate) fn backup_time_of_level_1(&self) -> Option<WallMillis> {
+        self.audit().rfind(|record| record.action == "save_snapshot").map(|record| record.at)
+    }
+
     /// Returns true if the replicas of a service may share data, because they began to do so at level 1.
     pub(crate) fn has_replicas_of_level_1(&self, service: &Service) -> bool {
         if self.level() < LEVEL_2 { service.replicas > 1 } else { service.has_replicas_of_level_1 }
@@ -84,6 +94,7 @@ impl ApplyContext<'_> {
     /// Drops the records of level 1, and lets all stacks declare their demands again.
     pub(crate) fn leave_level_1(&mut self) {
         let state = self.state.clone();
+        self.state.meta.backup_time = state.backup_time_of_level_1().or(Some(self.at.wall));
         for agent in state.agents().filter(|agent| !agent.replaced.is_empty()) {
             self.edit_replaced(&agent.id, |agent| agent.replaced.clear());
         }
@@ -94,7 +105,18 @@ impl ApplyContext<'_> {
         }
         for stack in state.stacks() {
             self.keep_replicas(&stack.name);
+            self.keep_outages(&state, &stack.name);
             self.change(Change::Stack(stack.name.clone()));
+        }
+    }
+
+    fn keep_outages(&mut self, before: &State, name: &str) {
+        let Some(stack) = self.state.stacks.get_mut(name).map(Arc::make_mut) else { return };
+        for (name, service) in stack.services.clone() {
+            if let outage @ Some(_) = before.outage_of_level_1(&service) {
+                let converted = Service { outage, outage_since_of_level_1: None, ..Service::clone(&service) };
+                stack.services.insert(name, Arc::new(converted));
+            }
         }
     }
 

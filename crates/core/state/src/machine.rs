@@ -21,8 +21,9 @@ use crate::{
     filters::Filters,
     lost_history::History,
     model::{
-        Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, MasterEvent, Offer, Operation,
-        OperationKey, RemovedFramework, Security, Task, TaskGroup, TaskKey, TermStart, UnreachableAgent,
+        Agent, AuditRecord, Executor, Framework, GoneAgent, Maintenance, MasterEvent, MasterHost, Offer,
+        Operation, OperationKey, ProblemRecord, RemovedFramework, Security, Task, TaskGroup, TaskKey,
+        TermStart, UnreachableAgent,
         stack::{AbandonedWriter, RemovedStack, SlotKey, Stack, Vacancy, Volume},
     },
     outcome::{CommandRejection, Outcome},
@@ -109,6 +110,8 @@ pub struct State {
 pub(crate) const TERM_STARTS_MAX: usize = 16;
 /// Number of losses and returns of masters that the state remembers.
 pub(crate) const MASTER_EVENTS_MAX: usize = 64;
+/// Number of masters whose hosts the state remembers. Events also name former members.
+pub(crate) const MASTER_HOSTS_MAX: usize = 64;
 
 /// Single values of the state: cluster identity, term, clock and id counters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -166,6 +169,15 @@ pub(crate) struct Meta {
     pub(crate) clock_shifts: Vec<ClockReading>,
     #[cbor(n(19), default, skip_if = "cbor::is_default")]
     pub(crate) history: History,
+    /// See [`State::backup_time`].
+    #[cbor(n(20), default, skip_if = "cbor::is_default")]
+    pub(crate) backup_time: Option<WallMillis>,
+    /// The last [`MASTER_HOSTS_MAX`] hosts that were recorded, oldest first.
+    #[cbor(n(21), with = "cbor", default, skip_if = "cbor::is_default")]
+    pub(crate) master_hosts: Arc<[MasterHost]>,
+    /// See [`State::problem_records`].
+    #[cbor(n(22), with = "cbor", default, skip_if = "cbor::is_default")]
+    pub(crate) problems: Arc<[ProblemRecord]>,
 }
 
 /// The result of applying one command.
@@ -238,6 +250,9 @@ impl ApplyContext<'_> {
             Command::SetLevel(c) => self.set_level(c),
             Command::RecordLeaderless(c) => Ok(self.record_leaderless(c)),
             Command::RecordMasterEvent(c) => Ok(self.record_master_event(c)),
+            Command::RecordMasterHost(c) => Ok(self.record_master_host(c)),
+            Command::RecordProblems(c) => Ok(self.record_problems(&c)),
+            Command::RecordBackup => Ok(self.record_backup()),
             Command::EventsDelivered(c) => self.events_delivered(&c),
             Command::RegisterAgent(c) => Ok(self.register_agent(c)),
             Command::AttachAgent(c) => self.attach_agent(c),

@@ -11,6 +11,7 @@ pub(crate) mod ledger;
 mod maintenance;
 mod operation;
 mod policy_script;
+mod problem;
 mod security;
 pub mod stack;
 mod task;
@@ -36,6 +37,7 @@ pub(crate) use maintenance::{InverseOfferKey, Maintenance};
 pub use operation::{OPERATION_BYTES_PER_USER_MAX, OPERATIONS_MAX, Operation};
 pub(crate) use policy_script::POLICY_EVENTS_MAX;
 pub use policy_script::{PolicyEvent, PolicyFault, PolicyScript};
+pub use problem::{PRESENT_PROBLEMS_MAX, ProblemRecord, ProblemReport, updated_problems};
 pub use security::{
     AGENT_KEYS_MAX, AgentKey, CREDENTIALS_MAX, Credential, ISSUERS_MAX, JOIN_TOKENS_MAX, KeyFingerprint,
     NODE_IDS_MAX, NodeIdStatus, REMOVED_NAMES_MAX, RULES_PER_ISSUER_MAX, Revocation, SECRETS_MAX,
@@ -45,7 +47,7 @@ pub use security::{
 };
 pub(crate) use task::Undelivered;
 pub use task::{Executor, Kill, Offer, OomEvent, Report, STATUSES_PER_TASK_MAX, Task, TaskGroup};
-pub use term::{Election, MasterEvent, TermStart};
+pub use term::{Election, MasterEvent, MasterHost, TermStart};
 
 /// Key of a task: its framework and its id.
 pub type TaskKey = (mesarch_types::FrameworkId, mesarch_types::TaskId);

@@ -16,8 +16,9 @@ use crate::{
     machine::State,
     model::{
         Agent, Attachment, Executor, Framework, GoneAgent, InverseAnswer, InverseOffer, Machine, MachineId,
-        MachineMode, MasterEvent, Offer, Operation, PolicyScript, RemovedFramework, Task, TaskKey, TermStart,
-        UnreachableAgent,
+        MachineMode, MasterEvent, MasterHost, Offer, Operation, PolicyScript, ProblemRecord,
+        RemovedFramework, Task, TaskKey, TermStart, UnreachableAgent,
+        stack::{Outage, Service},
     },
     outcome::CommandRejection,
     snapshot,
@@ -107,6 +108,35 @@ impl State {
     /// Returns true if the last event of a master is its loss.
     pub fn is_master_lost(&self, node: u64) -> bool {
         self.master_events().iter().rfind(|event| event.node == node).is_some_and(|event| event.is_lost)
+    }
+
+    /// The machine of a present or former master, if it is recorded.
+    pub fn master_host(&self, node: u64) -> Option<&MasterHost> {
+        self.meta.master_hosts.iter().find(|host| host.node == node)
+    }
+
+    /// Names a master for people, such as `2 (m5)`.
+    pub fn master_label(&self, node: u64) -> String {
+        match self.master_host(node) {
+            Some(host) => format!("{node} ({})", host.hostname),
+            None => node.to_string(),
+        }
+    }
+
+    /// The last problems that have ended, in that order, and then the present ones. Empty for a viewer who may
+    /// not see everything.
+    pub fn problem_records(&self) -> &[ProblemRecord] {
+        &self.meta.problems
+    }
+
+    /// The time at which the last backup was stored, or else the time at which the cluster was created.
+    pub fn backup_time(&self) -> Option<WallMillis> {
+        self.meta.backup_time.or_else(|| self.backup_time_of_level_1())
+    }
+
+    /// The last outage of a service. It may have ended.
+    pub fn outage_of(&self, service: &Service) -> Option<Outage> {
+        service.outage.or_else(|| self.outage_of_level_1(service))
     }
 
     /// The CA, users, ACLs, join tokens, secrets and keys of agents. Each change replaces the `Arc`.

@@ -124,6 +124,9 @@ impl Viewer<'_> {
                 visible(id).map(|_| *priority)
             });
         policy.script = policy.script.as_ref().map(|script| Arc::new(script.redacted()));
+        if !self.sees_all() {
+            copy.meta.problems = Arc::default();
+        }
         let sees_quota = |role: &Role| self.0.allows(Action::GetQuota, Some(role.as_str()));
         policy.quotas = pick(&policy.quotas, |role, quota| sees_quota(role).then(|| quota.clone()));
         copy

@@ -297,6 +297,20 @@ impl RaftControl {
         })
     }
 
+    pub(crate) fn pass_vote(&self, from: NodeId, to: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            self.comply(|members, health| {
+                may_promote(members, health, to)?;
+                may_remove(members, health, &self.blocked_paths(), from)
+            })
+            .await?;
+
+            // In the other order, the quorum would for a moment depend on the new voter.
+            self.change(ChangeMembers::RemoveVoters(BTreeSet::from([from.0]))).await?;
+            self.promote(to).await
+        })
+    }
+
     pub(crate) fn remove(&self, node: NodeId) -> BoxFuture<'_, Result<(), MembershipError>> {
         Box::pin(async move {
             self.comply(|members, health| may_remove(members, health, &self.blocked_paths(), node)).await?;

@@ -407,6 +407,14 @@ impl<O: Send + 'static> Handle<O> {
         self.shared.control.promote(node).await
     }
 
+    /// Makes the voter `from` a learner, and then the healthy learner `to` a voter. Takes at most 70 s.
+    ///
+    /// # Errors
+    /// Same as for [`add_learner`](Handle::add_learner). The first of the two changes may have taken effect.
+    pub async fn pass_vote(&self, from: NodeId, to: NodeId) -> Result<(), MembershipError> {
+        self.shared.control.pass_vote(from, to).await
+    }
+
     /// Removes a learner, or a voter if the remaining voters keep a quorum. The caller must not use its id
     /// again.
     ///

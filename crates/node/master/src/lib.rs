@@ -50,6 +50,6 @@ pub use mesarch_web_ui::BarColor;
 pub use options::{
     CLIENT_PORT, Options, OptionsError, RAFT_PORT, SNAPSHOT_ENTRIES, STATE_DIGEST_INTERVAL_MS,
 };
-pub use security::{ADMIN_CONFIG_FILE, CLUSTER_KEY_FILE, SecurityError};
+pub use security::{ADMIN_CONFIG_FILE, CLUSTER_KEY_FILE, SecurityError, check_cluster_key};
 pub use start::{Deps, Master, Running, StartError, StopError};
 pub use transport::protocol::codes as error_statuses;

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mesarch_cluster_view::Health;
 use mesarch_proto::mesos::v1::{scheduler::call::Type, task_status};
 use mesarch_state::{State, model::MachineMode};
 use mesarch_telemetry::names;
@@ -36,6 +37,20 @@ fn is_failure(state: TaskState) -> bool {
 pub(crate) fn member_silence(node: NodeId, silence: Option<std::time::Duration>) {
     let seconds = silence.map_or(f64::NAN, |silence| silence.as_secs_f64());
     metrics::gauge!(names::RAFT_MEMBER_SILENT_SECONDS, "node" => node.to_string()).set(seconds);
+}
+
+/// Renders the names of the members. The global recorder would keep those of former ones.
+pub(crate) fn render_members(health: &Health) -> String {
+    mesarch_telemetry::metrics::render_separately(|| {
+        for member in &health.members {
+            let labels = [
+                ("node", member.node.to_string()),
+                ("member", health.instance_of(member)),
+                ("zone", member.domain.clone().unwrap_or_default()),
+            ];
+            metrics::gauge!(names::RAFT_MEMBER_INFO, &labels).set(1);
+        }
+    })
 }
 
 pub(crate) fn task_outcome(state: TaskState, reason: Option<Reason>) {

@@ -159,6 +159,10 @@ impl Admission {
         let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
         let mut was_covered = false;
         loop {
+            if let Some(expiry) = identity.https_expiry() {
+                metrics::certificate_expiry(expiry as f64);
+            }
+
             let covered = self.advertised.as_ref().filter(|host| identity.serves_https_for(host));
             if let Some(host) = covered.filter(|_| !was_covered) {
                 tracing::warn!(

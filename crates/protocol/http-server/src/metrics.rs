@@ -149,6 +149,11 @@ pub(crate) fn body_bytes() -> metrics::Gauge {
     metrics::gauge!(names::HTTP_BODY_BYTES)
 }
 
+/// Records the Unix time at which the operator's certificate expires.
+pub(crate) fn certificate_expiry(seconds: f64) {
+    metrics::gauge!(names::TLS_CERTIFICATE_EXPIRY).set(seconds);
+}
+
 #[cfg(test)]
 mod tests {
     use super::ResponseClass::{ClientError, Ok, Redirect, ServerError};

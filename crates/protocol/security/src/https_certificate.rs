@@ -1,13 +1,14 @@
 //! Reads the certificate of an operator, and says how to repair files that cannot be used.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustls::{
     InconsistentKeys,
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
+    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
     sign::CertifiedKey,
 };
-use webpki::EndEntityCert;
+use webpki::{EndEntityCert, KeyUsage};
 
 use crate::{FileError, key::certificates, verifier::provider};
 
@@ -82,6 +83,17 @@ impl HttpsCertificate {
 pub(crate) fn has_name(certificate: &CertificateDer<'_>, name: &ServerName<'_>) -> bool {
     EndEntityCert::try_from(certificate)
         .is_ok_and(|parsed| parsed.verify_is_valid_for_subject_name(name).is_ok())
+}
+
+/// Returns the end of a certificate's validity, in seconds since 1970.
+pub(crate) fn expiry(certificate: &CertificateDer<'_>) -> Option<u64> {
+    // webpki reveals that time only in the error of a later check.
+    let end_of_time = UnixTime::since_unix_epoch(Duration::from_secs(u64::MAX));
+    let parsed = EndEntityCert::try_from(certificate).ok()?;
+    match parsed.verify_for_usage(&[], &[], &[], end_of_time, KeyUsage::server_auth(), None, None) {
+        Err(webpki::Error::CertExpired { not_after, .. }) => Some(not_after.as_secs()),
+        _ => None,
+    }
 }
 
 /// Reads the certificates of a PEM file. Returns at least one.

@@ -276,6 +276,13 @@ impl Identity {
         Ok(())
     }
 
+    /// Returns the time at which the certificate of [`Identity::serve_https`] expires, in seconds since 1970.
+    pub fn https_expiry(&self) -> Option<u64> {
+        let https = self.0.https.load();
+        let (leaf, _) = https.as_deref()?;
+        crate::https_certificate::expiry(leaf)
+    }
+
     /// Returns true if clients that use this host name or IP address get the certificate of
     /// [`Identity::serve_https`].
     pub fn serves_https_for(&self, host: &str) -> bool {

@@ -189,6 +189,11 @@ impl Cluster {
 
         let mut restore = Command::new(&self.program);
         restore.args(["snapshot", "restore"]).arg(backup).args(["--member", &config.member()]);
+        let own_key = self.data_dir(index).join("security/cluster.key");
+        match flags.iter().find(|flag| flag.starts_with("--cluster-key=")) {
+            Some(flag) => restore.arg(flag),
+            None => restore.arg("--cluster-key").arg(own_key),
+        };
         let output = restore.arg("--data-dir").arg(&config.data_dir).output();
         let output = output.context("cannot run mesarch snapshot restore")?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());

@@ -2,12 +2,15 @@
 //! and from the audit trail.
 
 use mesarch_proto::cluster::{Event, Events, EventsRequest, Kind};
-use mesarch_state::model::{AgentEventKind, AuditRecord, Connection, PolicyEvent, TermStart, stack};
+use mesarch_state::{
+    State,
+    model::{AgentEventKind, AuditRecord, Connection, PolicyEvent, ProblemRecord, TermStart, stack},
+};
 use mesarch_types::{AgentCondition, AgentConditions, CommandStamp, Reason, WallMillis};
 
 use crate::{
     AgentRow, AgentState, FrameworkRow, FrameworkState, QueryError, TaskRow, View,
-    format::exact_seconds,
+    format::{duration, exact_seconds},
     messages::{seconds, task_state},
     reports,
     view::prefix_hash,
@@ -55,12 +58,12 @@ fn of_audit(record: &AuditRecord) -> Event {
 }
 
 /// Returns the leader of a term, and the reason why the term began.
-pub fn describe_term_start(start: &TermStart) -> Option<(u64, String)> {
+pub fn describe_term_start(state: &State, start: &TermStart) -> Option<(u64, String)> {
     let Some(election) = &start.election else {
         return Some((start.predecessor?, "without an election".to_owned()));
     };
     let reason = match start.predecessor {
-        Some(predecessor) => format!("after master {predecessor}: {}", election.cause),
+        Some(predecessor) => format!("after master {}: {}", state.master_label(predecessor), election.cause),
         None => "as the first leader".to_owned(),
     };
     Some((election.leader, reason))
@@ -76,17 +79,44 @@ pub fn describe_agent_event(kind: AgentEventKind) -> (&'static str, String) {
     }
 }
 
-fn of_master(node: u64, at: WallMillis, name: &str) -> Event {
-    event(Kind::Master, &node.to_string(), node.to_string(), at, name)
+/// Returns the detail of the event at the start of a problem. Some problems appear only after a delay.
+pub fn describe_problem_start(record: &ProblemRecord) -> String {
+    let cause = &record.report.cause;
+    match record.report.since.map(|since| record.began.0.saturating_sub(since.0)) {
+        Some(delay @ 1000..) => format!("{cause}, since {} earlier", duration(delay)),
+        _ => cause.clone(),
+    }
 }
 
-fn of_term_start(start: &TermStart) -> Option<Event> {
-    let (leader, mut detail) = describe_term_start(start)?;
+/// Returns the detail of the event at the end of a problem.
+pub fn describe_problem_end(record: &ProblemRecord, ended: WallMillis) -> String {
+    let since = record.report.since.unwrap_or(record.began);
+    format!("after {}: {}", duration(ended.0.saturating_sub(since.0)), record.report.cause)
+}
+
+fn of_problem(record: &ProblemRecord) -> impl Iterator<Item = Event> {
+    let report = &record.report;
+    let new = |at, name, detail| {
+        let event = event(Kind::Unspecified, &report.code, report.code.clone(), at, name);
+        let key = format!("{} {}", event.key, report.ids.join(" "));
+        Event { key, kind: "problem".to_owned(), detail, ..event }
+    };
+
+    let end = record.ended.map(|ended| new(ended, "ended", describe_problem_end(record, ended)));
+    std::iter::once(new(record.began, "began", describe_problem_start(record))).chain(end)
+}
+
+fn of_master(state: &State, node: u64, at: WallMillis, name: &str) -> Event {
+    event(Kind::Master, &node.to_string(), state.master_label(node), at, name)
+}
+
+fn of_term_start(state: &State, start: &TermStart) -> Option<Event> {
+    let (leader, mut detail) = describe_term_start(state, start)?;
     if let Some(time) = start.leaderless {
         detail = format!("{detail}; {} without a working leader", exact_seconds(time.0));
     }
     let name = if start.election.is_some() { "elected" } else { "resumed" };
-    Some(Event { detail, ..of_master(leader, start.at, name) })
+    Some(Event { detail, ..of_master(state, leader, start.at, name) })
 }
 
 fn of_policy(name: &str, record: &PolicyEvent) -> Event {
@@ -203,9 +233,11 @@ impl View {
                 );
             }
             Kind::Unspecified | Kind::Master | Kind::Offer => {
-                events.extend(self.state.term_starts().iter().filter_map(of_term_start));
+                let starts = self.state.term_starts().iter();
+                events.extend(starts.filter_map(|start| of_term_start(&self.state, start)));
+                events.extend(self.state.problem_records().iter().flat_map(of_problem));
                 for record in self.state.master_events() {
-                    events.push(of_master(record.node, record.at, record.name()));
+                    events.push(of_master(&self.state, record.node, record.at, record.name()));
                 }
                 for record in self.state.policy_script().iter().flat_map(|script| &script.events) {
                     events.push(of_policy(self.state.policy(), record));

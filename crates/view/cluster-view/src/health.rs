@@ -1,6 +1,9 @@
 //! Measurements that are not part of the replicated state.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
 
 use mesarch_allocator::QueuedClient;
 use mesarch_proto::cluster::{Master, master::State};
@@ -120,6 +123,8 @@ pub struct Member {
     pub raft: String,
     /// Address for clients.
     pub client: String,
+    /// The last known host name of its machine.
+    pub hostname: Option<String>,
     /// The last known fault domain, as `region/zone`.
     pub domain: Option<String>,
     /// True if the master counts for the quorum.
@@ -143,6 +148,24 @@ pub struct Member {
     pub violated_invariant: Option<String>,
     /// Index of the master's last committed entry, if the cluster has lost entries that the master has.
     pub kept_history: Option<u64>,
+}
+
+impl Member {
+    /// Names the master for people, such as `2 (m5)`.
+    pub fn label(&self) -> String {
+        match &self.hostname {
+            Some(hostname) => format!("{} ({hostname})", self.node),
+            None => self.node.to_string(),
+        }
+    }
+
+    /// Like [`Member::label`], with one of the master's addresses.
+    pub(crate) fn label_at(&self, address: &str) -> String {
+        match &self.hostname {
+            Some(hostname) => format!("{} ({hostname}, {address})", self.node),
+            None => format!("{} ({address})", self.node),
+        }
+    }
 }
 
 /// The measurements in the heartbeats of a master.
@@ -186,6 +209,21 @@ impl Health {
         member.health_changed_ms.map(|changed| self.now_ms.saturating_sub(changed))
     }
 
+    /// Names a master for people, as [`Member::label`] does.
+    pub fn label_of(&self, node: u64) -> String {
+        self.member(node).map_or_else(|| node.to_string(), Member::label)
+    }
+
+    /// Returns the label `instance` of a member in Prometheus. It has the host name in place of an IP address,
+    /// if no other member has that name.
+    pub fn instance_of(&self, member: &Member) -> String {
+        let namesakes = self.members.iter().filter(|other| other.hostname == member.hostname).count();
+        match (&member.hostname, member.client.parse::<SocketAddr>()) {
+            (Some(hostname), Ok(address)) if namesakes == 1 => format!("{hostname}:{}", address.port()),
+            _ => member.client.clone(),
+        }
+    }
+
     /// Returns the member with this node id.
     pub(crate) fn member(&self, node: u64) -> Option<&Member> {
         self.members.iter().find(|member| member.node == node)
@@ -220,6 +258,7 @@ impl Health {
             state: self.state_of(member).into(),
             is_voter: member.is_voter,
             domain: member.domain.clone().unwrap_or_default(),
+            hostname: member.hostname.clone().unwrap_or_default(),
         })
     }
 }

@@ -35,7 +35,7 @@ mod summary;
 mod view;
 mod volumes;
 
-pub use events::{describe_agent_event, describe_term_start};
+pub use events::{describe_agent_event, describe_problem_end, describe_problem_start, describe_term_start};
 pub use health::{
     AgentHealth, AllocationHealth, BlockedPath, ForwarderFault, Health, Member, MemberVitals, OfferOrder,
 };

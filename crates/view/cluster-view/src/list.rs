@@ -107,7 +107,10 @@ impl View {
         let finds = |id: &str, texts: &[&str]| id == search || texts.iter().any(|text| text.contains(search));
         match request.kind() {
             Kind::Unspecified | Kind::Master => {
-                objects.masters = health.masters().filter(|master| master.address.contains(search)).collect();
+                objects.masters = health
+                    .masters()
+                    .filter(|master| master.address.contains(search) || master.hostname.contains(search))
+                    .collect();
                 objects.total = objects.masters.len() as u64;
             }
             Kind::Agent => {

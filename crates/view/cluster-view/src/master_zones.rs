@@ -56,10 +56,10 @@ impl Health {
     }
 }
 
-/// Names the members that match, such as `masters 1, 2`. `None` if none does.
+/// Names the members that match, such as `masters 1 (m1), 2 (m2)`. `None` if none does.
 fn names(members: &[&Member], is_match: impl Fn(&Member) -> bool) -> Option<String> {
-    let nodes: Vec<u64> =
-        members.iter().filter(|member| is_match(member)).map(|member| member.node).collect();
+    let nodes: Vec<String> =
+        members.iter().filter(|member| is_match(member)).map(|member| member.label()).collect();
     if nodes.is_empty() {
         return None;
     }

@@ -248,6 +248,30 @@ impl View {
         Some(about(found, Kind::Agent, rows.iter().map(|row| &row.agent.id), since))
     }
 
+    /// Returns the zones in which several machines are missing, and no master or agent answers.
+    pub fn lost_zones<'a>(&'a self, health: &'a Health) -> Vec<&'a str> {
+        let mut missing = BTreeMap::<&str, usize>::new();
+        let mut answering = BTreeSet::new();
+        for row in &self.agents {
+            if is_missing(row.state) {
+                *missing.entry(&row.zone).or_default() += 1;
+            } else if answers(row) {
+                answering.insert(row.zone.as_str());
+            }
+        }
+        for member in &health.members {
+            let Some(zone) = member.domain.as_deref() else { continue };
+            if health.state_of(member) == master::State::Unreachable {
+                *missing.entry(zone).or_default() += 1;
+            } else {
+                answering.insert(zone);
+            }
+        }
+
+        missing.retain(|zone, machines| *machines >= 2 && !zone.is_empty() && !answering.contains(zone));
+        missing.into_keys().collect()
+    }
+
     /// Says where to look first if the missing agents seem to have a common cause.
     fn advice_on_common_cause(&self) -> Option<String> {
         let missing: Vec<_> = self.agents.iter().filter(|row| is_missing(row.state)).collect();
@@ -255,17 +279,15 @@ impl View {
             return None;
         }
 
-        // Agents that have left or were replaced say nothing about the network.
-        let answering: Vec<_> =
-            self.agents.iter().filter(|row| row.absence.is_none() && row.agent.silence.is_none()).collect();
-        let mut lost_zones: BTreeSet<&str> =
+        let answering: Vec<_> = self.agents.iter().filter(|row| answers(row)).collect();
+        let mut silent_zones: BTreeSet<&str> =
             missing.iter().map(|row| row.zone.as_str()).filter(|zone| !zone.is_empty()).collect();
         for row in &answering {
-            lost_zones.remove(row.zone.as_str());
+            silent_zones.remove(row.zone.as_str());
         }
 
-        if !lost_zones.is_empty() && !answering.is_empty() {
-            let zones = first_few(lost_zones);
+        if !silent_zones.is_empty() && !answering.is_empty() {
+            let zones = first_few(silent_zones);
             return Some(format!(
                 "No agent in {zones} answers, so check the power and the network there first. "
             ));
@@ -534,7 +556,7 @@ fn leadership(health: &Health) -> Option<Problem> {
         (Some(_), Some(_)) => return None,
         (Some(leader), None) => problem(
             Code::LeaderSilent,
-            format!("The leader, master {leader}, does not answer this master"),
+            format!("The leader, master {}, does not answer this master", health.label_of(leader)),
             "Problems that only the leader knows are not shown",
             "Check the load of the leader, and the way to its client port",
         ),
@@ -562,7 +584,7 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
 
     let state = health.state_of(member);
     let vitals = member.vitals.unwrap_or_default();
-    let name = format!("Master {} ({})", member.node, member.client);
+    let name = format!("Master {}", member.label_at(&member.client));
     let consequence = match health.failures_tolerated {
         _ if !member.is_voter => "It is a learner, and does not count for the quorum".to_owned(),
         Some(more @ 1..) => format!("{} more can fail", count(more)),
@@ -580,6 +602,10 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
         let remedy =
             "Its log has both addresses. Restart it with the old one, or run `mesarch members update`";
         problem(Code::MasterMisplaced, cause, "It cannot work as the leader", remedy)
+    } else if state == master::State::Unreachable && !is_blocked && !member.is_voter {
+        let remedy =
+            format!("Start it, or run `mesarch members remove {}` if it is gone for good", member.node);
+        problem(Code::MasterUnreachable, format!("{name} is unreachable"), consequence, remedy)
     } else if state == master::State::Unreachable && !is_blocked {
         // From here, a failed link between two sites looks the same as the loss of one.
         let remedy = "It may still run behind a failed network link, so check that link and its process. Only a \
@@ -630,7 +656,11 @@ fn lost_history(health: &Health) -> Option<Problem> {
         return None;
     }
 
-    let names = first_few(keepers.iter().map(|(node, index)| format!("master {node} (up to entry {index})")));
+    let names = first_few(
+        keepers
+            .iter()
+            .map(|(node, index)| format!("master {} (up to entry {index})", health.label_of(*node))),
+    );
     let found = problem(
         Code::HistoryLost,
         format!("The cluster has lost committed changes, which are kept only by {names}"),
@@ -657,8 +687,9 @@ fn invalid_state(health: &Health) -> Option<Problem> {
 }
 
 fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {
-    let from = format!("{} ({})", path.from, health.member(path.from)?.raft);
-    let to = format!("{} ({})", path.to, health.member(path.to)?.raft);
+    let label = |node| health.member(node).map(|member| member.label_at(&member.raft));
+    let from = label(path.from)?;
+    let to = label(path.to)?;
     let consequence = match health.failures_tolerated {
         Some(more @ 1..) => format!("{} may still fail", counted(more as usize, "master")),
         Some(0) => "If a master fails, the others may elect no leader".to_owned(),
@@ -687,6 +718,11 @@ fn of_blocked_path(health: &Health, path: &BlockedPath) -> Option<Problem> {
     Some(about(Problem { is_critical, ..found }, Kind::Master, [path.from, path.to], None))
 }
 
+/// Returns false also for agents that have left or were replaced, which say nothing about the network.
+fn answers(row: &AgentRow) -> bool {
+    row.absence.is_none() && row.agent.silence.is_none()
+}
+
 fn is_missing(state: AgentState) -> bool {
     matches!(state, AgentState::Unreachable | AgentState::Disconnected | AgentState::Unresponsive)
 }
@@ -702,11 +738,10 @@ fn point_to_path_to_leader(health: &Health, problems: &mut [Problem]) {
     let absences = [Code::AgentsUnreachable, Code::AgentsDisconnected, Code::AgentsUnresponsive];
     for problem in problems.iter_mut().filter(|problem| absences.contains(&problem.code())) {
         problem.remedy = format!(
-            "{} {} another master, but not the leader, master {} ({}). Check the firewalls and routes to it",
+            "{} {} another master, but not the leader, master {}. Check the firewalls and routes to it",
             counted(missing, "agent"),
             agreeing(missing, "reaches", "reach"),
-            leader.node,
-            leader.client
+            leader.label_at(&leader.client)
         );
     }
 }

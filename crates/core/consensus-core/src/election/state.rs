@@ -72,6 +72,8 @@ impl Default for Timing {
 /// Facts for operators that a node sends in its heartbeats. No decision of consensus depends on them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Annotations {
+    /// Host name of the node's machine.
+    pub hostname: Option<Arc<str>>,
     /// The fault domain, as `region/zone`.
     pub domain: Option<Arc<str>>,
     /// The invariant that the node's state violated at its last check.

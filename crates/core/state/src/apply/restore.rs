@@ -19,14 +19,17 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use imbl::OrdSet;
 
-use mesarch_types::{AgentId, CommandStamp};
+use mesarch_types::{AgentId, CommandStamp, WallMillis};
 
 use super::{attach::Returned, inventory::not_found};
 use crate::{
     apply_context::ApplyContext,
     command::{ExecutorKey, Inventory, Window},
     machine::State,
-    model::{Administration, MachineId, MachineMode, Maintenance, Task, TaskKey},
+    model::{
+        AUDIT_RECORDS_MAX, Administration, AuditRecord, MachineId, MachineMode, Maintenance, Origin, Task,
+        TaskKey,
+    },
 };
 
 /// Operators' requests that were active in a backup and that its restore has dropped.
@@ -49,6 +52,36 @@ impl State {
         for node in members.into_iter().chain(admitted) {
             Arc::make_mut(&mut self.security).retire(node);
         }
+    }
+
+    /// Adds the restore to the audit trail of a state whose last log entry has the index `last`. `source` names
+    /// the backup, and `content` describes it.
+    pub fn audit_restore(
+        &mut self,
+        last: u64,
+        at: WallMillis,
+        origin: Origin,
+        source: String,
+        content: String,
+    ) {
+        // A restored log leaves a gap, so no command has this position.
+        let epoch = CommandStamp { index: last + 1, ..CommandStamp::default() }.epoch();
+        let action = "restore".to_owned();
+        let record = AuditRecord {
+            epoch,
+            at,
+            origin,
+            action,
+            object: source,
+            before: String::new(),
+            after: content,
+            is_of_user: false,
+        };
+
+        if self.audit.len() >= AUDIT_RECORDS_MAX {
+            self.audit.pop_front();
+        }
+        self.audit.push_back(Arc::new(record));
     }
 
     /// Drops drains, deactivations and the maintenance schedule, and returns what was dropped. Also drops

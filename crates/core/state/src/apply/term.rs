@@ -1,4 +1,4 @@
-//! Terms, feature levels and delivered events.
+//! Terms, feature levels, delivered events, and the records about the cluster that only operators read.
 
 use mesarch_types::FrameworkId;
 
@@ -6,8 +6,8 @@ use crate::{
     apply_context::ApplyContext,
     change::Change,
     command::{BeginTerm, EventsDelivered, RecordLeaderless, SetLevel},
-    machine::{LEVEL_2, MASTER_EVENTS_MAX, TERM_STARTS_MAX},
-    model::{Connection, MasterEvent, TermStart},
+    machine::{LEVEL_2, MASTER_EVENTS_MAX, MASTER_HOSTS_MAX, TERM_STARTS_MAX},
+    model::{Connection, MasterEvent, MasterHost, ProblemReport, TermStart, updated_problems},
     outcome::{CommandRejection, Outcome},
 };
 
@@ -24,6 +24,9 @@ impl ApplyContext<'_> {
             Some(_) => {}
             None => {
                 meta.level = c.level;
+                if c.level >= LEVEL_2 {
+                    meta.backup_time = Some(at.wall);
+                }
                 self.state.allocation_settings.policy = c.policy;
             }
         }
@@ -70,6 +73,29 @@ impl ApplyContext<'_> {
             events.remove(0);
         }
         events.push(event);
+        Outcome::Done
+    }
+
+    pub(crate) fn record_master_host(&mut self, host: MasterHost) -> Outcome {
+        let mut hosts = self.state.meta.master_hosts.to_vec();
+        hosts.retain(|known| known.node != host.node);
+        if hosts.len() == MASTER_HOSTS_MAX {
+            hosts.remove(0);
+        }
+
+        hosts.push(host);
+        self.state.meta.master_hosts = hosts.into();
+        Outcome::Done
+    }
+
+    pub(crate) fn record_problems(&mut self, present: &[ProblemReport]) -> Outcome {
+        let meta = &mut self.state.meta;
+        meta.problems = updated_problems(&meta.problems, present, self.at.wall).into();
+        Outcome::Done
+    }
+
+    pub(crate) fn record_backup(&mut self) -> Outcome {
+        self.state.meta.backup_time = Some(self.at.wall);
         Outcome::Done
     }
 

@@ -1,4 +1,5 @@
-//! The starts of the last terms, from which operators learn of elections, and the losses of masters.
+//! The starts of the last terms, from which operators learn of elections, and the hosts and losses of
+//! masters.
 
 use mesarch_types::{Millis, WallMillis};
 use minicbor::{Decode, Encode};
@@ -30,6 +31,20 @@ pub struct TermStart {
     /// Time without a working leader before this term. `None` in the first term, and after a restore.
     #[n(3)]
     pub leaderless: Option<Millis>,
+}
+
+/// The machine of a master. The state has it, so that a master keeps its name while it is down.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode, Serialize)]
+pub struct MasterHost {
+    /// Node id of the master.
+    #[n(0)]
+    pub node: u64,
+    /// Host name of the machine.
+    #[n(1)]
+    pub hostname: String,
+    /// The fault domain, as `region/zone`.
+    #[n(2)]
+    pub domain: Option<String>,
 }
 
 /// The loss or the return of a master.

@@ -201,6 +201,9 @@ fn kind(command: &Command) -> &'static str {
         Command::SetLevel(_) => "SetLevel",
         Command::RecordLeaderless(_) => "RecordLeaderless",
         Command::RecordMasterEvent(_) => "RecordMasterEvent",
+        Command::RecordMasterHost(_) => "RecordMasterHost",
+        Command::RecordProblems(_) => "RecordProblems",
+        Command::RecordBackup => "RecordBackup",
         Command::SetPolicyScript(_) => "SetPolicyScript",
         Command::RecordPolicyFault(_) => "RecordPolicyFault",
         Command::EventsDelivered(_) => "EventsDelivered",
@@ -259,7 +262,7 @@ fn kind(command: &Command) -> &'static str {
     }
 }
 
-const KINDS: [&str; 56] = [
+const KINDS: [&str; 59] = [
     "AcceptOffers",
     "AcknowledgeOperation",
     "AcknowledgeUpdates",
@@ -287,11 +290,14 @@ const KINDS: [&str; 56] = [
     "MarkAgentGone",
     "MarkUnreachable",
     "ReactivateAgent",
+    "RecordBackup",
     "RecordConditions",
     "RecordLeaderless",
     "RecordMasterEvent",
+    "RecordMasterHost",
     "RecordOomKills",
     "RecordPolicyFault",
+    "RecordProblems",
     "RecordUpdates",
     "RecordWaits",
     "RegisterAgent",

@@ -180,6 +180,7 @@ pub(crate) fn to_heartbeat(
         unreached_by_large_packets: nodes_with(Blockage::LargePackets),
         trouble: trouble.map(Trouble::label).unwrap_or_default().to_owned(),
         leaderless_ms: leaderless.map(|time| time.as_nanos().div_ceil(1_000_000) as u64),
+        hostname: annotations.hostname.as_deref().map(str::to_owned),
         domain: annotations.domain.as_deref().map(str::to_owned),
         violated_invariant: annotations.violated_invariant.as_deref().map(str::to_owned),
         kept_history: annotations.kept_history,
@@ -211,6 +212,7 @@ pub(crate) fn heartbeat_of(message: pb::Heartbeat) -> Heartbeat {
 
     let trouble = Trouble::from_label(&message.trouble);
     let annotations = Annotations {
+        hostname: message.hostname.map(Into::into),
         domain: message.domain.map(Into::into),
         violated_invariant: message.violated_invariant.map(Into::into),
         kept_history: message.kept_history,
@@ -321,6 +323,7 @@ mod tests {
         for claim in [Claim::None, Claim::Leads, Claim::Resigns(2)] {
             let unreached = [(NodeId(2), Blockage::All), (NodeId(3), Blockage::LargePackets)].into();
             let annotations = Annotations {
+                hostname: Some("m1".into()),
                 domain: Some("eu/a".into()),
                 violated_invariant: Some("rule".into()),
                 kept_history: Some(30),

@@ -5,6 +5,7 @@
 //! `mesarch_telemetry::names` describes them.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
@@ -14,16 +15,16 @@ use mesarch_cluster_view::{
     AgentState, FrameworkState, Health, StackState, View,
     amounts::{Amounts, Kind},
 };
-use mesarch_proto::cluster::{QueueEntry, problem::Code, queue_entry::Cause};
+use mesarch_proto::cluster::{Problem, QueueEntry, problem::Code, queue_entry::Cause};
 use mesarch_state::State;
 use mesarch_telemetry::names;
-use mesarch_types::{Quantities, TaskState, acl::Permissions};
-use metrics::gauge;
+use mesarch_types::{FrameworkId, Quantities, Role, TaskState, WallMillis, acl::Permissions};
+use metrics::{counter, gauge};
 use strum::VariantArray;
 use tokio::task::spawn_blocking;
 
+use super::problem_events;
 use crate::leader::LeaderHandle;
-use crate::operator::BACKUP_ACTION;
 use crate::{context::ServerContext, operator::health};
 
 /// Minimum time between two renderings. It also keeps the first one out of the failover.
@@ -50,20 +51,27 @@ pub(super) fn named(amounts: Amounts) -> impl Iterator<Item = (&'static str, f64
         .map(move |(kind, (name, factor))| (name, amounts.rounded(kind) * factor))
 }
 
-/// Updates [`LeaderHandle::cluster_metrics`]. Returns the pause before the next pass.
+/// Updates [`LeaderHandle::cluster_metrics`], and the events of the problems that it finds. Returns the pause
+/// before the next pass.
 pub(super) async fn refresh(server: &ServerContext, leader: &LeaderHandle) -> Duration {
     let health = health::local(server);
     let views = server.views.clone();
     let published = server.newest();
+    let calls = server.streams.call_counts();
     let began = Instant::now();
     let write = move || {
         let view = views.get(&Permissions::all(), &health.allocation.agents, published.index, || published);
-        render(&view, &health)
+        let problems = view.problems(&health);
+        (render(&view, &health, &problems, calls), problems)
     };
-    if let Ok(text) = spawn_blocking(write).await {
+    let written = spawn_blocking(write).await;
+    let pause = pause_after(began.elapsed());
+
+    if let Ok((text, problems)) = written {
         leader.cluster_metrics.store(Arc::new(text));
+        problem_events::record(server, leader, &problems).await;
     }
-    pause_after(began.elapsed())
+    pause
 }
 
 /// Returns the pause after a pass over all agents that took this long.
@@ -71,16 +79,21 @@ pub(super) fn pause_after(pass: Duration) -> Duration {
     (pass * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-fn render(view: &View, health: &Health) -> String {
+fn render(view: &View, health: &Health, problems: &[Problem], calls: Vec<(FrameworkId, u64)>) -> String {
+    let queue = view.queue_entries(health);
+    let now = health.now_ms as f64 / 1000.0;
     mesarch_telemetry::metrics::render_separately(|| {
         record_resources(view);
         record_agents(view);
+        record_zones(view, health);
         record_frameworks(view);
+        record_calls(&view.state, calls);
         record_stacks(view, health.now_ms);
         record_tasks(view);
         record_quotas(&view.state);
-        record_queue(&view.queue_entries(health), health.now_ms as f64 / 1000.0);
-        record_problems(view, health);
+        record_queue(&queue, now);
+        record_unmet_guarantees(&view.state, &queue, now);
+        record_problems(problems);
         record_backup(&view.state);
         record_leaderless(&view.state);
     })
@@ -125,7 +138,24 @@ fn record_agents(view: &View) {
     for row in missing.take(NAMED_MAX) {
         let id = label(row.agent.id.as_str());
         let hostname = label(&row.agent.spec.hostname);
-        gauge!(names::CLUSTER_AGENT_MISSING, "agent" => id, "hostname" => hostname).set(1);
+        let zone = label(&row.zone);
+        gauge!(names::CLUSTER_AGENT_MISSING, "agent" => id, "hostname" => hostname, "zone" => zone).set(1);
+    }
+}
+
+fn record_zones(view: &View, health: &Health) {
+    for zone in view.lost_zones(health).into_iter().take(NAMED_MAX) {
+        gauge!(names::CLUSTER_ZONE_LOST, "zone" => label(zone)).set(1);
+    }
+}
+
+fn record_calls(state: &State, mut calls: Vec<(FrameworkId, u64)>) {
+    calls.sort_by_key(|(_, count)| Reverse(*count));
+    for (id, count) in calls.into_iter().take(NAMED_MAX) {
+        let Some(framework) = state.framework(&id) else { continue };
+        let name = label(&framework.spec.name);
+        counter!(names::CLUSTER_FRAMEWORK_CALLS, "framework" => label(id.as_str()), "name" => name)
+            .absolute(count);
     }
 }
 
@@ -158,9 +188,9 @@ fn record_stacks(view: &View, now_ms: u64) {
             let labels = [&labels[..], &[("code", code.to_owned())]].concat();
             gauge!(names::CLUSTER_STACK_PROBLEM, &labels).set(1);
         }
-        for (service, since) in row.down_services() {
+        for (service, outage) in row.down_services() {
             let labels = [&labels[..], &[("service", label(service))]].concat();
-            let seconds = now_ms.saturating_sub(since.0) as f64 / 1000.0;
+            let seconds = outage.downtime(WallMillis(now_ms)).0 as f64 / 1000.0;
             gauge!(names::CLUSTER_SERVICE_DOWN_SECONDS, &labels).set(seconds);
         }
     }
@@ -175,8 +205,7 @@ fn record_tasks(view: &View) {
     }
 }
 
-fn record_problems(view: &View, health: &Health) {
-    let problems = view.problems(health);
+fn record_problems(problems: &[Problem]) {
     for code in known::<Code>() {
         let found = problems.iter().filter(|problem| problem.code() == *code).count();
         gauge!(names::CLUSTER_PROBLEMS, "code" => code.to_string()).set(found as f64);
@@ -243,6 +272,40 @@ fn record_queue(entries: &[QueueEntry], now: f64) {
     }
 }
 
+/// A guarantee is unmet while work of its role waits for room, although one more task would stay within it.
+fn record_unmet_guarantees(state: &State, entries: &[QueueEntry], now: f64) {
+    let mut waits = BTreeMap::<String, Vec<&QueueEntry>>::new();
+    for entry in entries.iter().filter(|entry| matches!(entry.cause(), Cause::Room | Cause::Hold)) {
+        let Some(role) = Role::parse(&entry.role).ok().filter(|role| !role.is_preemptible()) else {
+            continue;
+        };
+        for name in role.ancestors().chain([role.as_str()]) {
+            waits.entry(name.to_owned()).or_default().push(entry);
+        }
+    }
+    if waits.is_empty() {
+        return;
+    }
+
+    let consumption = state.consumption_in_use();
+    for quota in state.quotas().filter(|quota| !quota.guarantees().is_empty()).take(ROLES_MAX) {
+        let used = |name: &str| consumption.get(quota.role()).map_or(0.0, |used| used.get(name).to_f64());
+        let is_within_guarantee = |entry: &&&QueueEntry| {
+            quota.guarantees().iter().all(|(name, guarantee)| {
+                let wanted = entry.resources.get(&name.to_string()).copied().unwrap_or_default();
+                let left = guarantee.to_f64() - used(&name.to_string());
+                left > 0.0 && wanted <= left
+            })
+        };
+
+        let own = waits.get(quota.role().as_str()).into_iter().flatten();
+        if let Some(since) = own.filter(is_within_guarantee).map(|entry| entry.since).reduce(f64::min) {
+            let role = label(quota.role().as_str());
+            gauge!(names::ROLE_GUARANTEE_UNMET_SECONDS, "role" => role).set((now - since).max(0.0));
+        }
+    }
+}
+
 /// Prometheus misses an increase of the histogram that precedes the first scrape of a restarted master.
 fn record_leaderless(state: &State) {
     if let Some(time) = state.term_starts().last().and_then(|start| start.leaderless) {
@@ -251,8 +314,8 @@ fn record_leaderless(state: &State) {
 }
 
 fn record_backup(state: &State) {
-    if let Some(record) = state.audit().rfind(|record| record.action == BACKUP_ACTION) {
-        gauge!(names::CLUSTER_BACKUP_TIMESTAMP_SECONDS).set(record.at.0 as f64 / 1000.0);
+    if let Some(time) = state.backup_time() {
+        gauge!(names::CLUSTER_BACKUP_TIMESTAMP_SECONDS).set(time.0 as f64 / 1000.0);
     }
 }
 

@@ -18,9 +18,11 @@ mod feature_level;
 mod joining;
 pub(crate) mod last_leader;
 mod leader_probe;
+mod master_hosts;
 mod master_keys;
 mod master_silence;
 mod member_list;
+mod problem_events;
 mod resource_seconds;
 mod revocation;
 mod routes;
@@ -80,6 +82,7 @@ async fn run_jobs(server: &ServerContext, leader: &Arc<LeaderHandle>) -> Infalli
         routes::run(server, leader),
         drive("feature_level", Duration::ZERO, || feature_level::raise(server, leader, &logged_levels)),
         drive("master_keys", Duration::ZERO, || master_keys::bind(server, leader)),
+        drive("master_hosts", cluster_metrics::PAUSE_MIN, || master_hosts::record(server, leader)),
         drive("sign_ins", Duration::ZERO, || sign_ins::prune(server, leader)),
         drive("volume_conflicts", volume_conflicts::PAUSE_MIN, || volume_conflicts::record(
             server,

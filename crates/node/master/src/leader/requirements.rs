@@ -49,9 +49,12 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         Command::ChangeStack(change) if change.change.revision().is_some() => {
             (FEATURE_LEVEL_MIN, ReserveUse::None)
         }
-        Command::ReportShutdown(_) | Command::SetPolicyScript(_) | Command::RecordPolicyFault(_) => {
-            (LEVEL_2, ReserveUse::All)
-        }
+        Command::ReportShutdown(_)
+        | Command::SetPolicyScript(_)
+        | Command::RecordPolicyFault(_)
+        | Command::RecordMasterHost(_)
+        | Command::RecordBackup => (LEVEL_2, ReserveUse::All),
+        Command::RecordProblems(_) => (LEVEL_2, ReserveUse::Most),
         // Stacks stop instances also on full disks. They launch nothing then, because they get no offers.
         Command::StepStack(_) => (FEATURE_LEVEL_MIN, ReserveUse::All),
         Command::RegisterAgent(_)

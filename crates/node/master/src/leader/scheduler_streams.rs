@@ -59,6 +59,8 @@ pub(crate) struct Stream {
     /// The latest queued calls of the framework. Holding the lock while queueing a call keeps the calls in
     /// order of arrival.
     pub(crate) calls: tokio::sync::Mutex<CallOrder>,
+    /// Number of calls of this subscription.
+    pub(crate) call_count: AtomicU64,
     queue: Queue,
     /// Serializes writers. A reconciliation holds the lock from reading the state until its events are
     /// queued.
@@ -145,6 +147,7 @@ impl Stream {
             epoch,
             id,
             calls: tokio::sync::Mutex::default(),
+            call_count: AtomicU64::new(0),
             queue,
             write_lock: Mutex::default(),
             read_deadline: watch::Sender::new(None),
@@ -317,6 +320,12 @@ impl SchedulerStreams {
     /// Returns the open stream of a framework.
     pub(crate) fn get(&self, framework: &FrameworkId) -> Option<Arc<Stream>> {
         self.by_framework.lock().get(framework).cloned()
+    }
+
+    /// Returns the number of calls of each subscribed framework.
+    pub(crate) fn call_counts(&self) -> Vec<(FrameworkId, u64)> {
+        let streams = self.by_framework.lock();
+        streams.iter().map(|(id, stream)| (id.clone(), stream.call_count.load(Ordering::Relaxed))).collect()
     }
 
     /// Opens a stream and closes the framework's older stream.

@@ -90,16 +90,21 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         Some(membership::tolerated(&status.members, &replication, &blocked_paths, vitals.clone()))
     };
 
+    let published = server.newest();
     let mut members = Vec::new();
     for (node, info) in status.members.all() {
         let health = replication.get(node);
         let snapshot = health.and_then(|health| health.snapshot);
         let annotations = server.consensus.annotations(*node);
+        let stored = published.state.master_host(node.0).filter(|_| annotations.hostname.is_none());
+        let hostname = annotations.hostname.as_deref().or(stored.map(|host| &*host.hostname));
+        let domain = annotations.domain.as_deref().or(stored.and_then(|host| host.domain.as_deref()));
         members.push(Member {
             node: node.0,
             raft: info.raft.clone(),
             client: info.client.clone(),
-            domain: annotations.domain.as_deref().map(str::to_owned),
+            hostname: hostname.map(str::to_owned),
+            domain: domain.map(str::to_owned),
             is_voter: status.members.voters.contains_key(node),
             is_healthy: health.map(|health| health.healthy),
             health_changed_ms: health.map(|health| now.0.saturating_sub(health.for_ms)),

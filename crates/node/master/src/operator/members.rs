@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use mesarch_consensus::{MembershipError, MembershipRefusal, NodeInfo};
 use mesarch_http_server::RequestContext;
+use mesarch_proto::cluster::master::State;
 use mesarch_state::{Command, command::SecurityChange, outcome::SecurityError};
 use mesarch_types::NodeId;
+use tokio::time::{Instant, sleep};
 
-use super::{ApiError, Operator, leader};
+use super::{ApiError, Operator, health, leader};
 use crate::{
     context::ServerContext,
     leader::leadership::settled,
@@ -22,6 +24,8 @@ use crate::{
 /// know the health of the others at first.
 const UNHEALTHY_MS_MIN: u64 = 3000;
 
+/// Maximum time for which a joining master waits until a silent voter counts as lost.
+const LOSS_WAIT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for a new leader, so that the client can be redirected to it.
 const NEXT_LEADER_WAIT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts for a change while this master repeatedly loses and regains the leadership.
@@ -33,7 +37,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 pub(crate) enum MemberChange {
     /// Adds a learner. Removes the member whose Raft address it has taken over.
     Add(NodeId, NodeInfo),
-    /// Adds and promotes the caller, which was admitted with a join token.
+    /// Adds and promotes the caller, which was admitted with a join token. It takes the vote of a lost voter,
+    /// because the quorum would otherwise grow with each machine that is replaced.
     Join(NodeId, NodeInfo),
     /// Changes the addresses of a member.
     Update(NodeId, NodeInfo),
@@ -58,10 +63,13 @@ impl MemberChange {
         let _changing = server.member_change.lock().await;
         let operator = Operator::at_leader(server, context).await?;
         match self {
-            Self::Add(node, info) => operator.add_member(node, info).await,
+            Self::Add(node, info) => operator.add_member(node, info).await.map(drop),
             Self::Join(node, info) => {
                 operator.check_admitted(node)?;
-                operator.add_member(node, info).await?;
+                let has_replaced = operator.add_member(node, info).await?;
+                if !has_replaced && let Some(lost) = operator.voter_to_succeed(node).await {
+                    return operator.pass_vote(lost, node).await;
+                }
                 operator.promote_member(node).await
             }
             Self::Update(node, info) => {
@@ -107,18 +115,60 @@ impl Operator<'_> {
         Ok(())
     }
 
-    async fn add_member(&self, node: NodeId, info: NodeInfo) -> Result<(), ApiError> {
+    /// Returns true if the new member has replaced another one at its address.
+    async fn add_member(&self, node: NodeId, info: NodeInfo) -> Result<bool, ApiError> {
         self.check_not_retired(node)?;
 
         let consensus = &self.server.consensus;
         let level = self.server.newest().state.level();
-        if let Some(old) =
-            with_retries(self.server, || consensus.predecessor(node, info.clone(), level)).await?
-        {
+        let predecessor =
+            with_retries(self.server, || consensus.predecessor(node, info.clone(), level)).await?;
+        if let Some(old) = predecessor {
             self.remove_member(old).await?;
         }
 
-        self.change_member("add_member", node, || consensus.add_learner(node, info.clone(), level)).await
+        self.change_member("add_member", node, || consensus.add_learner(node, info.clone(), level)).await?;
+        Ok(predecessor.is_some())
+    }
+
+    /// Returns the lost voter whose vote a joining master takes. If a voter has only just fallen silent, waits
+    /// until it answers or counts as lost.
+    async fn voter_to_succeed(&self, joining: NodeId) -> Option<NodeId> {
+        let deadline = Instant::now() + LOSS_WAIT;
+        loop {
+            let health = health::local(self.server);
+            if health.members.iter().any(|member| member.node == joining.0 && member.is_voter) {
+                return None;
+            }
+
+            let silent: Vec<_> = health
+                .members
+                .iter()
+                .filter(|member| member.is_voter && health.state_of(member) == State::Unreachable)
+                .collect();
+
+            // A master behind a blocked path still runs.
+            let is_reached = |node| health.blocked_paths.iter().any(|path| path.to == node);
+            let published = self.server.newest();
+            let lost = silent
+                .iter()
+                .filter(|member| published.state.is_master_lost(member.node) && !is_reached(member.node));
+            let longest = lost.max_by_key(|member| member.silent_ms.unwrap_or(u64::MAX));
+            if longest.is_some() || silent.is_empty() || Instant::now() >= deadline {
+                return longest.map(|member| NodeId(member.node));
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn pass_vote(&self, from: NodeId, to: NodeId) -> Result<(), ApiError> {
+        self.check_not_retired(to)?;
+
+        let before = member_role(self.server, from);
+        let passed =
+            self.change_member("promote_member", to, || self.server.consensus.pass_vote(from, to)).await;
+        self.note_change("demote_member", from, before).await;
+        passed
     }
 
     async fn promote_member(&self, node: NodeId) -> Result<(), ApiError> {
@@ -161,12 +211,15 @@ impl Operator<'_> {
     ) -> Result<(), ApiError> {
         let before = member_role(self.server, node);
         with_retries(self.server, change).await?;
+        self.note_change(action, node, before).await;
+        Ok(())
+    }
 
+    async fn note_change(&self, action: &str, node: NodeId, before: String) {
         let after = member_role(self.server, node);
         if before != after {
-            self.note(action, format!("master {node}"), (before, after)).await;
+            self.note(action, master_name(self.server, node), (before, after)).await;
         }
-        Ok(())
     }
 }
 
@@ -184,7 +237,7 @@ async fn with_retries<T, F: Future<Output = Result<T, MembershipError>>>(
         match attempt().await {
             Err(MembershipError::NotLeader { .. }) => {
                 // `server.leadership` is slightly behind Raft, so wait before reading it.
-                tokio::time::sleep(RETRY_PAUSE).await;
+                sleep(RETRY_PAUSE).await;
                 settled(&server.leadership, NEXT_LEADER_WAIT).await;
             }
             outcome => return outcome.map_err(ApiError::from),
@@ -193,6 +246,14 @@ async fn with_retries<T, F: Future<Output = Result<T, MembershipError>>>(
 
     leader(server).await?;
     Err(ApiError::Unavailable("the leader changed repeatedly; the change may have taken effect".to_owned()))
+}
+
+/// Names a master in the audit trail. The state does not know the host of a new member yet.
+fn master_name(server: &ServerContext, node: NodeId) -> String {
+    match server.consensus.annotations(node).hostname {
+        Some(hostname) => format!("master {node} ({hostname})"),
+        None => format!("master {}", server.newest().state.master_label(node.0)),
+    }
 }
 
 fn member_role(server: &ServerContext, node: NodeId) -> String {
@@ -236,8 +297,8 @@ pub(crate) async fn transfer_leader(
 
     // Afterwards this master cannot commit the note any more.
     let values = (
-        format!("master {}", server.options.node_id()),
-        to.map_or("another master".to_owned(), |to| format!("master {to}")),
+        master_name(server, NodeId(server.options.node_id())),
+        to.map_or("another master".to_owned(), |to| master_name(server, to)),
     );
     operator.note("request_transfer", "leadership".to_owned(), values).await;
     server.consensus.transfer(to).await.map_err(|error| ApiError::Conflict(error.to_string()))

@@ -40,7 +40,7 @@ pub(crate) use machines::{JoinRequest, dial_leader};
 pub(crate) use members::{MemberChange, transfer_leader};
 pub(crate) use mesarch_proto::cluster::ErrorCode;
 pub(crate) use sign_in::{exchange, providers};
-pub(crate) use snapshots::{BACKUP_ACTION, backup};
+pub(crate) use snapshots::backup;
 pub(crate) use state_subscription::{StateSubscription, subscribe};
 pub(crate) use users::NewUser;
 

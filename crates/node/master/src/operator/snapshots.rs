@@ -3,12 +3,23 @@
 use mesarch_consensus::{SnapshotError, SnapshotFile};
 use mesarch_http_server::RequestContext;
 use mesarch_proto::security::RecordRequest;
+use mesarch_state::{Command, LEVEL_2};
 
 use super::{ApiError, Operator, audit::NOTE_WITHIN};
 use crate::{context::ServerContext, operator::dial_leader, security::authorization::require_admin};
 
-/// The action of a backup in the audit log.
-pub(crate) const BACKUP_ACTION: &str = "save_snapshot";
+impl Operator<'_> {
+    /// Records that the caller has stored a backup.
+    pub(crate) async fn record_backup(&self) -> Result<(), ApiError> {
+        require_admin(&self.context.caller)?;
+
+        // At level 1, the request for a backup has counted already.
+        if self.server.newest().state.level() >= LEVEL_2 {
+            self.propose(&Command::RecordBackup).await?;
+        }
+        Ok(())
+    }
+}
 
 /// Returns a snapshot file. Unless `stale` is set, it contains everything that was committed before the call.
 pub(crate) async fn backup(
@@ -31,7 +42,7 @@ pub(crate) async fn backup(
     }
 
     let operator = Operator::at_leader(server, context).await?;
-    operator.note(BACKUP_ACTION, "state".to_owned(), Default::default()).await;
+    operator.note("save_snapshot", "state".to_owned(), Default::default()).await;
     let newest = async {
         server.consensus.read_barrier().await.map_err(|error| ApiError::Unavailable(error.to_string()))?;
         snapshot(server).await

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesarch_cluster_view::{describe_agent_event, reports};
+use mesarch_cluster_view::{describe_agent_event, describe_problem_end, describe_problem_start, reports};
 use mesarch_state::{Change, State, model::stack::EventKind};
 use mesarch_types::{AgentId, FrameworkId, TaskId, TaskState};
 
@@ -48,8 +48,9 @@ impl EventLog {
 
     pub(super) fn applied(&mut self, before: &State, after: &State, changes: &[Change]) {
         for event in added(before.master_events(), after.master_events()) {
-            self.write("master", event.name(), &event.node.to_string(), "");
+            self.write("master", event.name(), &after.master_label(event.node), "");
         }
+        self.log_problems(before, after);
 
         if let Some((old, new)) = before.policy_script().zip(after.policy_script()) {
             for event in added(&old.events, &new.events) {
@@ -83,6 +84,22 @@ impl EventLog {
                 }
                 _ => {}
             }
+        }
+    }
+
+    fn log_problems(&mut self, before: &State, after: &State) {
+        let known = before.problem_records();
+        // Nearly all entries leave the records as they are.
+        if std::ptr::eq(known, after.problem_records()) {
+            return;
+        }
+
+        for record in after.problem_records().iter().filter(|record| !known.contains(record)) {
+            let (name, detail) = match record.ended {
+                None => ("began", describe_problem_start(record)),
+                Some(ended) => ("ended", describe_problem_end(record, ended)),
+            };
+            self.write("problem", name, &record.report.code, &detail);
         }
     }
 

@@ -279,6 +279,7 @@ pub(crate) async fn submit(
 ) -> Result<(), CallError> {
     let stream = admit(server, caller, &call, stream_id)?;
     metrics::called(kind);
+    stream.call_count.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
     if matches!(kind, Type::Decline | Type::Kill | Type::Shutdown) {
         let charged =
             server.reserve_shares.charge(server.consensus.shortage(), caller, || call.encoded_len());

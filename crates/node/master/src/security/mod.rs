@@ -27,7 +27,10 @@ pub(crate) mod machines;
 pub(crate) mod secrets;
 pub(crate) mod stacks;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use mesarch_consensus::{DataDirError, SECURITY_FOLDER, Transport, belongs_to_cluster};
 use mesarch_security::{
@@ -218,6 +221,23 @@ impl MasterKeys {
     ) -> Result<Certificates, SecurityError> {
         let chain = self.authority(stored)?.issue(role, peer, names)? + &stored.cross.concat();
         Ok(Certificates { generation: stored.generation, chain, roots: stored.roots() })
+    }
+}
+
+/// Checks that a file has the cluster key of a state. A state without a CA needs none.
+///
+/// # Errors
+/// The file cannot be read, is missing, or lacks that key.
+pub fn check_cluster_key(security: &Security, path: &Path) -> Result<(), SecurityError> {
+    let Some(authority) = security.authority.as_deref() else { return Ok(()) };
+    let file = KeyFile::open(path.to_owned())?;
+    if file.is_empty() {
+        return Err(SecurityError::NoKey(path.to_owned()));
+    }
+
+    match file.ring(Some(authority)).open(CA_KEY, &authority.key) {
+        Some(_) => Ok(()),
+        None => Err(SecurityError::WrongKey(path.to_owned())),
     }
 }
 

@@ -262,9 +262,10 @@ impl Master {
         if let Some(age) = crate::background::last_leader::read_age(&options.data_dir) {
             handle.restore_leaderless(age);
         }
-        if let Some(domain) = &options.domain {
-            handle.annotate(|own| own.domain = Some(domain.to_string().into()));
-        }
+        handle.annotate(|own| {
+            own.hostname = Some(rustix::system::uname().nodename().to_string_lossy().into());
+            own.domain = options.domain.as_ref().map(|domain| domain.to_string().into());
+        });
 
         let bodies = BodyReader::new(options.port.body_limits());
         let source = state_source(handles.clone(), handle.clone());

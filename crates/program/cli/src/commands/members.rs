@@ -331,9 +331,10 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
             text(health.lag),
             member.client.clone(),
             member.raft.clone(),
+            if health.hostname.is_empty() { "-".to_owned() } else { health.hostname.clone() },
         ]
     });
-    let titles = ["NODE", "ROLE", "VOTES", "HEALTHY", "FOR", "CONTACT", "LAG", "CLIENT", "RAFT"];
+    let titles = ["NODE", "ROLE", "VOTES", "HEALTHY", "FOR", "CONTACT", "LAG", "CLIENT", "RAFT", "HOST"];
     let mut page = table(&titles, &[0, 4, 5, 6], &rows.collect::<Vec<_>>());
 
     for member in reply.members.iter().filter_map(|health| health.member.as_ref()) {
@@ -351,7 +352,7 @@ fn shown(reply: &MembersReply, output: Output) -> Result<String> {
 fn row(reply: &MembersReply, health: &MemberHealth, member: &Member) -> Value {
     json!({
         "node": member.node, "role": role(reply, member), "client": member.client, "raft": member.raft,
-        "state": health.state().to_string(),
+        "state": health.state().to_string(), "hostname": health.hostname,
         "healthy": health.healthy, "healthy_ms": health.healthy.map(|_| health.healthy_ms),
         "silent_ms": health.silent_ms, "lag_entries": health.lag,
         "snapshot_sent_bytes": health.snapshot_sent, "snapshot_bytes": health.snapshot_bytes,

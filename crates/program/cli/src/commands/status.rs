@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Result;
-use mesarch_proto::cluster::{Capacity, MasterZone, Problem, Summary, SummaryRequest, master};
+use mesarch_proto::cluster::{Capacity, Master, MasterZone, Problem, Summary, SummaryRequest, master};
 use mesarch_types::text::first_few;
 use serde::Serialize;
 
@@ -132,16 +132,34 @@ fn zone_line(zone: &MasterZone) -> String {
     format!("Zone        {}, {}{verdict}\n", printable(&zone.domain), count(zone.voters.len(), "voter"))
 }
 
+fn master_name(master: &Master) -> String {
+    match master.hostname.as_str() {
+        "" => master.address.clone(),
+        hostname => format!("{} ({})", master.address, printable(hostname)),
+    }
+}
+
+fn learner_line(learner: &Master) -> String {
+    let node = learner.node;
+    format!(
+        "Learner     {} does not vote; use `mesarch members promote {node}` or `mesarch members remove {node}`\n",
+        master_name(learner)
+    )
+}
+
 impl Status {
     fn show(&self, screen: Screen) -> String {
         let Summary { masters, failures_tolerated, problems, source, .. } = &self.summary;
         let leader = masters.iter().find(|master| master.state() == master::State::Leader);
         let leadership = match (leader, failures_tolerated) {
-            (Some(leader), Some(tolerated)) => format!("led by {}; {tolerated} may fail", leader.address),
-            (Some(leader), None) => format!("led by {}", leader.address),
+            (Some(leader), Some(tolerated)) => {
+                format!("led by {}; {tolerated} may fail", master_name(leader))
+            }
+            (Some(leader), None) => format!("led by {}", master_name(leader)),
             (None, _) => format!("{} found", screen.state("no leader")),
         };
         let mut text = format!("Cluster     {}\nMasters     {}, {leadership}\n", self.cluster, masters.len());
+        text.extend(masters.iter().filter(|master| !master.is_voter).map(learner_line));
         text.extend(self.summary.master_zones.iter().map(zone_line));
 
         // A terminal that is watched shows only the first lines, so the load comes last.

@@ -1,11 +1,13 @@
 //! `mesarch agent`: runs one agent. [`mesarch_agent::Options`] has most flags.
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use mesarch_agent::{Agent, Options};
 use mesarch_client::{master_discovery, orphans, route};
 use mesarch_security::{SecurityMode, write_private};
@@ -23,6 +25,8 @@ use mesarch_cli::process::StopSignals;
 
 /// File beside the keys with the address that the agent has chosen.
 pub(super) const ADDRESS_FILE: &str = "address";
+/// Time between two checks that the machine still has the agent's address. It is lost after two failed ones.
+const ADDRESS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -112,6 +116,29 @@ pub(super) fn stored_ip(file: &Path) -> Option<IpAddr> {
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
+/// Returns the new address when the machine has lost `ip`, and reaches the masters from another one.
+///
+/// The agent would attach from there and look healthy, although its API and its published ports are gone. A
+/// machine without any address is no reason to stop, because the old one may return.
+async fn address_change(ip: IpAddr, masters: Vec<String>) -> IpAddr {
+    let is_lost = || UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+    let mut was_lost = false;
+    loop {
+        tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
+        let was_lost_before = std::mem::replace(&mut was_lost, is_lost());
+        if !was_lost_before || !was_lost {
+            continue;
+        }
+
+        let masters = masters.clone();
+        if let Ok(Ok(new_ip)) = tokio::task::spawn_blocking(move || route::source_ip(&masters)).await
+            && new_ip != ip
+        {
+            return new_ip;
+        }
+    }
+}
+
 async fn serve(options: Options, is_address_derived: bool) -> Result<ExitCode> {
     let exporter = mesarch_telemetry::install()?;
     mesarch_telemetry::names::record_start("agent", env!("CARGO_PKG_VERSION"));
@@ -123,6 +150,7 @@ async fn serve(options: Options, is_address_derived: bool) -> Result<ExitCode> {
 
     let file = address_file(&options);
     let ip = options.listen.ip();
+    let masters = options.masters.clone();
     let agent = Agent::new(options).context("cannot start the agent")?;
     // The agent has created and locked its work directory by now.
     if is_address_derived && stored_ip(&file) != Some(ip) {
@@ -152,11 +180,27 @@ async fn serve(options: Options, is_address_derived: bool) -> Result<ExitCode> {
         unless_repeated(&mut signals, std::future::pending::<()>()).await;
     });
 
-    let ended = agent.run(async { drop(stopped.await) }).await;
+    let (moved, mut new_ip) = tokio::sync::oneshot::channel();
+    let until_stopped = async move {
+        tokio::select! {
+            _ = stopped => {}
+            replacement = address_change(ip, masters) => {
+                let _ = moved.send(replacement);
+            }
+        }
+    };
+    let ended = agent.run(until_stopped).await;
     stopping.abort();
     reporting.abort();
     upkeep.abort();
     ended.context("the agent failed")?;
+
+    if let Ok(new_ip) = new_ip.try_recv() {
+        let remedy = if is_address_derived { "the next start uses it" } else { "correct --listen" };
+        bail!(
+            "this machine has lost the address {ip}, so nothing can reach the agent; it now has {new_ip}, and {remedy}"
+        );
+    }
     Ok(ExitCode::SUCCESS)
 }
 

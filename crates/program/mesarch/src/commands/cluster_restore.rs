@@ -2,20 +2,27 @@
 //! master.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use mesarch_client::route::source_ip;
-use mesarch_master::{CLIENT_PORT, CLUSTER_KEY_FILE, RAFT_PORT};
-use mesarch_state::{DroppedRequests, State, command::Window, model::MachineId, snapshot};
+use mesarch_master::{CLIENT_PORT, CLUSTER_KEY_FILE, RAFT_PORT, SecurityError, check_cluster_key};
+use mesarch_state::{
+    DroppedRequests, State,
+    command::Window,
+    model::{MachineId, Origin},
+    snapshot,
+};
 use mesarch_storage::restore::{RestoreImage, SeedError, first_node_id, write};
 use mesarch_storage::types::LogId;
-use mesarch_types::NodeId;
+use mesarch_types::{NodeId, WallMillis};
 use serde_json::{Value, json};
 
+use crate::settings::host_name;
 use mesarch_cli::commands::members;
 use mesarch_cli::exit_status::usage;
+use mesarch_cli::format::utc;
 use mesarch_cli::messages::eprint;
 use mesarch_cli::process::print;
 use mesarch_storage::{NodeInfo, SECURITY_FOLDER};
@@ -28,6 +35,9 @@ pub(super) struct Target {
     /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
+    /// Your copy of cluster.key, which is checked before anything is written. A cluster with security needs it
+    #[arg(long, value_name = "FILE")]
+    cluster_key: Option<PathBuf>,
     /// The first master of the new cluster, as host:raftport/clientport, or with an unused node id as
     /// number=host:raftport/clientport [default: ports 5052 and 5050 on the route to the old masters]
     #[arg(long, value_name = "MASTER")]
@@ -40,6 +50,8 @@ pub(super) struct Target {
 
 /// The state to continue from, with the id of its last log entry.
 pub(super) struct RestorePoint {
+    /// The backup or the data directory.
+    pub(super) source: PathBuf,
     pub(super) state: State,
     pub(super) last: LogId,
     /// Node ids of the old masters.
@@ -48,9 +60,42 @@ pub(super) struct RestorePoint {
     pub(super) addresses: Vec<String>,
 }
 
+/// Checks that a file has the cluster key of a state.
+pub(super) fn check_key(state: &State, file: &Path) -> Result<()> {
+    match check_cluster_key(state.security(), file) {
+        Err(SecurityError::NoKey(_)) => {
+            Err(usage(format!("--cluster-key: {} does not exist", file.display())))
+        }
+        Err(SecurityError::WrongKey(_)) => bail!(
+            "{} does not open this state. It belongs to another cluster, or was copied before `mesarch ca rotate \
+             --replace-cluster-key`; each master has the newest version in {SECURITY_FOLDER}/{CLUSTER_KEY_FILE}",
+            file.display()
+        ),
+        result => Ok(result?),
+    }
+}
+
+/// Returns the file with the key that opens a state; `None` if the state needs none.
+fn checked_key(target: &Target, point: &RestorePoint) -> Result<Option<PathBuf>> {
+    if point.state.security().authority.is_none() {
+        return Ok(None);
+    }
+
+    let in_data_dir =
+        Some(point.source.join(SECURITY_FOLDER).join(CLUSTER_KEY_FILE)).filter(|file| file.exists());
+    let Some(file) = target.cluster_key.clone().or(in_data_dir) else {
+        return Err(usage(
+            "the new master cannot start without the cluster key; name your copy with --cluster-key",
+        ));
+    };
+    check_key(&point.state, &file)?;
+    Ok(Some(file))
+}
+
 /// Creates the data directory and prints the next steps.
 pub(super) fn create_data_dir(target: &Target, point: RestorePoint) -> Result<()> {
-    let RestorePoint { mut state, last, members: old_members, addresses } = point;
+    let key_file = checked_key(target, &point)?;
+    let RestorePoint { source, mut state, last, members: old_members, addresses } = point;
     state.retire_node_ids(old_members);
     let highest = state.security().node_ids.keys().max().copied().unwrap_or(0);
     let assigned = first_node_id(highest, now_ms());
@@ -78,6 +123,10 @@ pub(super) fn create_data_dir(target: &Target, point: RestorePoint) -> Result<()
         last,
     };
 
+    let origin = Origin { principal: "(master)".to_owned(), address: host_name(), request: String::new() };
+    let content = format!("the state of {}, up to entry {}", utc(state.wall().0), last.index);
+    state.audit_restore(last.index, WallMillis(now_ms()), origin, source.display().to_string(), content);
+
     state.forget_streams();
     let dropped = state.drop_outdated_requests();
     let written = write(&target.data_dir, &seed, |out| snapshot::encode(&state, out));
@@ -96,19 +145,18 @@ pub(super) fn create_data_dir(target: &Target, point: RestorePoint) -> Result<()
         counts.tasks
     ))?;
 
-    let is_secure = state.security().authority.is_some();
-    print_dropped(&dropped, &member.client, is_secure);
+    print_dropped(&dropped, &member.client, key_file.is_some());
     eprint(
         "start all agents before you deploy a stack: otherwise it may start without the data of an agent that the backup lacks",
     );
 
-    let (key, others) = if is_secure {
+    let (key, others) = if let Some(key_file) = key_file {
         eprint(
             "users, ACLs, secrets and the CA are as they were at that entry: remove users again that were removed later. If the \
              CA was replaced later, see \"Restore a backup\" in the runbook",
         );
         let key = target.data_dir.join(SECURITY_FOLDER).join(CLUSTER_KEY_FILE);
-        (format!("copy the cluster key to {}; ", key.display()), "--join")
+        (format!("copy {} to {}; ", key_file.display(), key.display()), "--join")
     } else {
         (String::new(), "`mesarch members add`")
     };

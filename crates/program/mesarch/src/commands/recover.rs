@@ -28,7 +28,7 @@ pub(crate) struct Arguments {
     from: PathBuf,
     /// Only print the last entry of this master. Of several remaining masters, use the one with the highest
     /// last term, and then the highest last entry
-    #[arg(long, conflicts_with_all = ["data_dir", "member", "incarnation", "i_accept_losing_what_only_others_had"])]
+    #[arg(long, conflicts_with_all = ["data_dir", "cluster_key", "member", "incarnation", "i_accept_losing_what_only_others_had"])]
     look: bool,
     /// Index of the last entry to apply, for example to stop before damaged data
     /// [default: the last entry of the log]
@@ -80,7 +80,8 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
         // A damaged file must not prevent the recovery.
         _ => Vec::new(),
     };
-    create_data_dir(&target, RestorePoint { state: past.into_state(), last, members, addresses })?;
+    let state = past.into_state();
+    create_data_dir(&target, RestorePoint { source: arguments.from, state, last, members, addresses })?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -47,12 +47,8 @@ use crate::{
 ///
 /// Each has a scenario in `tests/findings` that must violate it. The commit that repairs a fault removes its
 /// promise from this list, and keeps the scenario.
-pub const SET_ASIDE: &[&str] = &[
-    slots::HUNG_FRAMEWORKS_DELAY_LITTLE,
-    slots::OFFERS_LEAVE_HEADROOM,
-    status::GOOD_MOMENT_HIDES_NOTHING,
-    world::INDEX_MATCHES_AFTER_RESTORE,
-];
+pub const SET_ASIDE: &[&str] =
+    &[slots::HUNG_FRAMEWORKS_DELAY_LITTLE, slots::OFFERS_LEAVE_HEADROOM, world::INDEX_MATCHES_AFTER_RESTORE];
 
 /// Interval between two snapshots.
 const INTERVAL: Millis = Millis::from_secs(1);

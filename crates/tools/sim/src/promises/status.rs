@@ -24,7 +24,6 @@ use crate::{
 };
 
 const DELAYED_START_IS_NAMED: &str = "status names each new service that has not started for a minute";
-pub(super) const GOOD_MOMENT_HIDES_NOTHING: &str = "one good moment does not hide an outage from status";
 const OUTAGE_IS_NAMED: &str = "status names each service that has been down for a minute";
 const STUCK_DRAIN_IS_NAMED: &str = "status names each drain that has been stuck for a minute";
 const REASON_IS_TRUE: &str = "the reason of a wait is true";
@@ -86,9 +85,7 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         let is_paused = slot.stack.pause.is_some()
             && problems.iter().any(|problem| problem.ids.iter().any(|id| id == stack));
         if !problems.iter().any(is_named) && !is_paused {
-            let promise = if had_good_moment(snapshot, slot) {
-                GOOD_MOMENT_HIDES_NOTHING
-            } else if slot.service.has_been_ready {
+            let promise = if slot.service.has_been_ready {
                 OUTAGE_IS_NAMED
             } else if may_seem_new(snapshot, slot) {
                 return;
@@ -107,15 +104,6 @@ fn may_seem_new(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
         slot.stack.revisions.iter().find(|(_, revision)| revision.services.contains_key(slot.name.service));
     let is_repeated = first.map(|(number, _)| *number) == slot.service.revision && age < REPORT_AFTER;
     snapshot.world.master.has_clock_gone_back || is_repeated
-}
-
-/// Returns true if the masters may have taken a service for ready during its outage: between two crashes, or
-/// when its agent returned.
-fn had_good_moment(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
-    let specs = slot.stack.revisions.values().filter_map(|revision| revision.services.get(slot.name.service));
-    let mut programs = specs.filter_map(|spec| Program::of(&spec.template.task));
-    let is_recent = |since| snapshot.world.cluster_time().saturating_sub(since) <= Millis::from_secs(60);
-    programs.any(|program| program.command == BROKEN) || slot.service.outage_since.is_some_and(is_recent)
 }
 
 /// A drain is stuck if an instance that must move has no successor, and does not stop.

@@ -294,8 +294,10 @@ impl View {
             return vec![self.removal_text(row, record)];
         }
         let mut parts = Vec::from_iter(self.newer_tasks_text(row, &service.name));
-        if service.down_since.is_some() {
+        if service.is_down_now() {
             parts.push("no instance is ready".to_owned());
+        } else if service.outage.is_some() {
+            parts.push("was down less than a minute ago".to_owned());
         }
         parts.extend(self.rollout_text(row, service));
         if record.is_stopped {

@@ -17,10 +17,10 @@ use mesarch_proto::{
 };
 use mesarch_services_core::{SinglePoint, single_point_of_failure};
 use mesarch_state::model::stack::{
-    Instance, Phase, Run, RunState, Service, ServiceSpec, Slot, SlotId, Stack, WaitReason,
+    Instance, Outage, Phase, Run, RunState, Service, ServiceSpec, Slot, SlotId, Stack, WaitReason,
 };
 use mesarch_types::{
-    Millis, TaskId, WallMillis,
+    Millis, TaskId,
     acl::{Action, effective_user},
     data::VolumeId,
 };
@@ -31,7 +31,7 @@ use crate::{QueryError, StackState, TaskRow, View, format::MINUTE_MS};
 const CRASH_LOOP_FAILURES: u32 = 2;
 /// Time for which a slot may wait for an offer, or for the resources of its last instance, in milliseconds.
 const OFFER_WAIT_MS: u64 = MINUTE_MS;
-/// Duration of an outage from which a service is down, in milliseconds.
+/// Total time without a ready instance from which a service is down, in milliseconds.
 const DOWN_AFTER_MS: u64 = MINUTE_MS;
 /// Time that a new service may take until its first instance is ready, in milliseconds.
 const FIRST_START_MS: u64 = MINUTE_MS;
@@ -55,8 +55,8 @@ pub struct StackRow {
 pub struct ServiceRow {
     /// The name within the stack.
     pub name: String,
-    /// The start of the outage, if the service is down.
-    down_since: Option<WallMillis>,
+    /// The outage, from [`DOWN_AFTER_MS`] until the service has recovered.
+    outage: Option<Outage>,
     record: Arc<Service>,
     spec: Arc<ServiceSpec>,
     rollout: Rollout,
@@ -88,6 +88,11 @@ impl StackRow {
 impl ServiceRow {
     fn is_job(&self) -> bool {
         self.spec.job.is_some()
+    }
+
+    /// Returns false in the good moments of an outage.
+    fn is_down_now(&self) -> bool {
+        self.outage.is_some_and(|outage| !outage.is_ready)
     }
 
     /// The rollout of a job is its run, which is no update.
@@ -177,13 +182,13 @@ impl ServiceRow {
 
     fn state(&self) -> StackState {
         let has_failed_rollout = self.failed_rollout().is_some();
-        if self.down_since.is_some() {
+        if self.is_down_now() {
             StackState::Down
         } else if (has_failed_rollout && !self.has_rollback()) || self.failed_run().is_some() {
             StackState::Failed
         } else if self.is_updating() {
             StackState::Updating
-        } else if self.lacks_instances() {
+        } else if self.lacks_instances() || self.outage.is_some() {
             StackState::Degraded
         } else if has_failed_rollout {
             StackState::RolledBack
@@ -277,7 +282,7 @@ impl View {
         let spec = stack.current_spec(name).cloned().unwrap_or_default();
         let mut row = ServiceRow {
             name: name.to_owned(),
-            down_since: None,
+            outage: None,
             record: record.clone(),
             spec,
             rollout,
@@ -291,9 +296,9 @@ impl View {
             return row;
         }
         if !row.is_job() {
-            let outage_since = record.outage_since.map(|since| self.wall_time(since));
-            row.down_since =
-                outage_since.filter(|since| self.built.0.saturating_sub(since.0) >= DOWN_AFTER_MS);
+            row.outage = self.state.outage_of(record).filter(|outage| {
+                outage.downtime(self.built).0 >= DOWN_AFTER_MS && !outage.has_ended(self.built)
+            });
         }
         // The first rollout adds the slots.
         if record.revision.is_none() && !row.is_job() && !row.spec.is_global && !record.is_stopped {

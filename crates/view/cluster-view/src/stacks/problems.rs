@@ -4,16 +4,13 @@ use std::collections::BTreeMap;
 
 use mesarch_proto::cluster::{Kind, Problem, problem::Code};
 use mesarch_services_core::SinglePoint;
-use mesarch_state::model::stack::{Pause, Phase};
-use mesarch_types::{
-    WallMillis,
-    text::{first_few, reports_full_disk},
-};
+use mesarch_state::model::stack::{Outage, Pause, Phase};
+use mesarch_types::text::{first_few, reports_full_disk};
 
 use super::{ServiceRow, StackRow, stalls_machines};
 use crate::{
     AgentState, ForwarderFault, View,
-    format::{count, counted},
+    format::{count, counted, duration},
     problems::{SAME_CODE_MAX, about, problem},
 };
 
@@ -35,10 +32,10 @@ impl StackRow {
         of_services.chain(self.unwanted_pause().map(|_| Code::StackPaused))
     }
 
-    /// Returns the name of each service that is down, with the start of its outage.
-    pub fn down_services(&self) -> impl Iterator<Item = (&str, WallMillis)> {
+    /// Returns the name of each service that is down, with its outage.
+    pub fn down_services(&self) -> impl Iterator<Item = (&str, Outage)> {
         self.services_with(Code::ServiceDown)
-            .filter_map(|service| Some((service.name.as_str(), service.down_since?)))
+            .filter_map(|service| Some((service.name.as_str(), service.outage?)))
     }
 
     /// Returns true if the stack needs attention.
@@ -59,9 +56,9 @@ impl StackRow {
 
     fn services_with(&self, code: Code) -> impl Iterator<Item = &ServiceRow> {
         self.services.iter().filter(|_| self.is_monitored()).filter(move |service| match code {
-            Code::ServiceDown => service.down_since.is_some(),
+            Code::ServiceDown => service.outage.is_some(),
             // The outage already reports the missing instances, but not the harm to machines.
-            Code::InstancesMissing if service.down_since.is_some() => {
+            Code::InstancesMissing if service.outage.is_some() => {
                 service.record.slots.values().any(|slot| stalls_machines(slot))
             }
             Code::InstancesMissing => service.lacks_instances(),
@@ -135,12 +132,20 @@ impl View {
         let name = format!("{}/{}", row.stack.name, service.name);
         let (mut found, since) = match code {
             Code::ServiceDown => {
-                let consequence = match self.obstacle(row, service) {
-                    Some(obstacle) => format!("No instance is ready; {obstacle}"),
-                    None => "No instance is ready".to_owned(),
+                let outage = service.outage?;
+                let (cause, consequence) = if outage.is_ready {
+                    let cause =
+                        format!("Service {name} was down for {}", duration(outage.downtime(self.built).0));
+                    (cause, "It is ready now, and has recovered when it stays so for a minute".to_owned())
+                } else {
+                    let obstacle = self.obstacle(row, service).map(|obstacle| format!("; {obstacle}"));
+                    (
+                        format!("Service {name} is down"),
+                        format!("No instance is ready{}", obstacle.unwrap_or_default()),
+                    )
                 };
                 let remedy = format!("`mesarch stack status {stack}` has the reason for each slot");
-                (problem(code, format!("Service {name} is down"), consequence, remedy), service.down_since)
+                (problem(code, cause, consequence, remedy), Some(outage.began))
             }
             Code::InstancesMissing => {
                 let noun = if service.is_job() { "Job" } else { "Service" };

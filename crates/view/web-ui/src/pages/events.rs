@@ -4,7 +4,10 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 use maud::{Markup, html};
 use mesarch_cluster_view::{FrameworkState, describe_term_start};
-use mesarch_state::model::{AgentEventKind, MasterEvent, TermStart};
+use mesarch_state::{
+    State,
+    model::{AgentEventKind, MasterEvent, TermStart},
+};
 use mesarch_types::WallMillis;
 
 use crate::{
@@ -58,25 +61,25 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
         });
     }
 
-    events.extend(view.state.term_starts().iter().filter_map(term_event));
-    events.extend(view.state.master_events().iter().map(master_event));
+    events.extend(view.state.term_starts().iter().filter_map(|start| term_event(&view.state, start)));
+    events.extend(view.state.master_events().iter().map(|record| master_event(&view.state, record)));
     newest(events)
 }
 
-fn term_event(start: &TermStart) -> Option<Event> {
-    let (leader, _) = describe_term_start(start)?;
+fn term_event(state: &State, start: &TermStart) -> Option<Event> {
+    let (leader, _) = describe_term_start(state, start)?;
     let verb = if start.election.is_some() { "was elected" } else { "resumed" };
     let (tone, outage) = match start.leaderless {
         Some(time) => (Tone::Warn, format!(" after {} without a working leader", exact_seconds(time.0))),
         None => (Tone::Plain, String::new()),
     };
-    let text = format!("Master {leader} {verb}{outage}");
+    let text = format!("Master {} {verb}{outage}", state.master_label(leader));
     Some(Event { at: start.at, tone, text, url: Section::Masters.path().to_owned() })
 }
 
-fn master_event(record: &MasterEvent) -> Event {
+fn master_event(state: &State, record: &MasterEvent) -> Event {
     let (tone, verb) = if record.is_lost { (Tone::Bad, "was lost") } else { (Tone::Plain, "returned") };
-    let text = format!("Master {} {verb}", record.node);
+    let text = format!("Master {} {verb}", state.master_label(record.node));
     Event { at: record.at, tone, text, url: Section::Masters.path().to_owned() }
 }
 
@@ -156,10 +159,11 @@ mod tests {
         let at = WallMillis(1);
         let election = Some(Election { leader: 3, cause: String::new() });
         let start = TermStart { at, election, predecessor: Some(1), leaderless: Some(Millis(1250)) };
-        let text = term_event(&start).unwrap().text;
+        let text = term_event(&State::new(), &start).unwrap().text;
         assert_eq!(text, "Master 3 was elected after 1.250 s without a working leader");
 
-        let texts = [true, false].map(|is_lost| master_event(&MasterEvent { at, node: 1, is_lost }).text);
+        let texts = [true, false]
+            .map(|is_lost| master_event(&State::new(), &MasterEvent { at, node: 1, is_lost }).text);
         assert_eq!(texts, ["Master 1 was lost", "Master 1 returned"]);
     }
 }

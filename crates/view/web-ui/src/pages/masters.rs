@@ -18,7 +18,7 @@ impl PageContext {
         let Some(leader) = masters.leader else { return self.health_summary() };
         let age = self.now.0.saturating_sub(self.view.wall_time(state.term_began()).0);
         let age = if state.term() == masters.term { duration(age) } else { "a moment".to_owned() };
-        format!("Master {leader} has led for {age}. {}", self.health_summary())
+        format!("Master {} has led for {age}. {}", masters.label_of(leader), self.health_summary())
     }
 
     fn health_summary(&self) -> String {
@@ -51,9 +51,9 @@ impl PageContext {
     pub(super) fn masters_page(&self) -> Markup {
         let masters = &self.masters;
         let state = &self.view.state;
-        let title = masters
-            .leader
-            .map_or("This master sees no leader".to_owned(), |leader| format!("Master {leader} leads"));
+        let title = masters.leader.map_or("This master sees no leader".to_owned(), |leader| {
+            format!("Master {} leads", masters.label_of(leader))
+        });
         let columns = headings(&[
             ("Master", "key"),
             ("Role", "p2"),
@@ -94,10 +94,10 @@ impl PageContext {
             headings(&[("When", ""), ("Leader", ""), ("Began to lead", "p2"), ("Without a leader", "n")]);
         let rows = html! {
             @for start in self.view.state.term_starts().iter().rev() {
-                @if let Some((leader, reason)) = describe_term_start(start) {
+                @if let Some((leader, reason)) = describe_term_start(&self.view.state, start) {
                     tr {
                         td { (self.ago(start.at)) }
-                        td { "Master " (leader) }
+                        td { "Master " (self.view.state.master_label(leader)) }
                         td.p2 { (reason) }
                         td.n { @if let Some(time) = start.leaderless { (exact_seconds(time.0)) } }
                     }
@@ -125,7 +125,7 @@ impl PageContext {
 
         html! {
             tr id={ "master-" (node) } {
-                td.key { "Master " (node) @if member.node == self.own_node { " " small.p2 { "serves this page" } } }
+                td.key { "Master " (member.label()) @if member.node == self.own_node { " " small.p2 { "serves this page" } } }
                 td.p2 { @if is_leader { b { "Leader" } } @else if member.is_voter { "Voter" } @else { "Learner" } }
                 td data-offline="Unknown" { (self.member_status(member)) }
                 td.addr.p2 { a href={ "//" (member.client) "/ui/masters" } { (member.client) } }

@@ -390,10 +390,31 @@ fn a_service_is_down_from_a_minute_after_its_last_ready_instance_until_the_next_
     assert_eq!(shop.problems_after(60), [Code::ServiceDown]);
     let view = shop.view_after(60);
     assert_eq!(view.stacks()[0].state, StackState::Down);
-    assert_eq!(view.stacks()[0].down_services().collect::<Vec<_>>(), [("web", NOW)]);
+    let (name, outage) = view.stacks()[0].down_services().next().unwrap();
+    assert_eq!((name, outage.began), ("web", NOW));
 
     shop.report(&second, Some(true));
     assert_eq!(shop.problems_after(600), []);
+}
+
+#[test]
+fn a_good_moment_neither_resets_nor_ends_an_outage() {
+    let (mut shop, task) = Shop::running();
+    let report_at = |shop: &mut Shop, second: u64, is_healthy| {
+        shop.cluster.at.wall = WallMillis(NOW.0 + second * 1000);
+        shop.report(&task, Some(is_healthy));
+    };
+    for (second, is_healthy) in [(0, false), (50, true), (60, false)] {
+        report_at(&mut shop, second, is_healthy);
+    }
+    assert_eq!(shop.problems_after(69), MISSING);
+    assert_eq!(shop.problems_after(70), [Code::ServiceDown]);
+
+    report_at(&mut shop, 110, true);
+    let view = shop.view_after(169);
+    assert_eq!(view.stacks()[0].state, StackState::Degraded);
+    assert_eq!(view.problems(&healthy())[0].cause, "Service shop/web was down for 100 s");
+    assert_eq!(shop.problems_after(170), []);
 }
 
 #[test]

@@ -247,7 +247,7 @@ impl ApplyContext<'_> {
         {
             stack.record_instance(at, kind, &task.spec.id, &host, &text);
             if let Some((service, ..)) = stack.parse_task_id(&task.spec.id) {
-                stack.track_outage(at.now, service);
+                stack.track_outage(at, level, service);
             }
         }
         self.change(Change::Stack(name));
@@ -304,7 +304,7 @@ impl Stack {
                 ..Instance::clone(&before)
             }),
         );
-        self.track_outage(at.now, name);
+        self.track_outage(at, level, name);
 
         if is_ready && before.ready_since.is_none() && before.retirement.is_none() {
             let text = if before.slot.run == 0 { "ready" } else { "running" };

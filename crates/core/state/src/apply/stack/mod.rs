@@ -55,7 +55,7 @@ impl ApplyContext<'_> {
     fn put_stack(&mut self, mut stack: Stack) {
         self.settle_anonymous_volumes(&mut stack);
         stack.advance_runs();
-        stack.track_outages(self.at.now);
+        stack.track_outages(self.at, self.state.level());
         self.state.record_peak_charges(&mut stack);
         stack.version = self.epoch();
         let name = stack.name.clone();

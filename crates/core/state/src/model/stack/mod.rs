@@ -10,6 +10,7 @@ mod consent;
 mod definition;
 mod history;
 mod migration;
+mod outage;
 mod removed;
 mod run_request;
 mod run_tasks;
@@ -37,6 +38,7 @@ pub use definition::{
     Condition, Fingerprint, JobSpec, Mount, Overlap, Placement, Port, PortRange, RestartPolicy, Revision,
     ServiceLink, ServiceSpec, Template, UpdatePolicy, VolumeUse,
 };
+pub use outage::Outage;
 pub(crate) use removed::RemovedStack;
 pub use run_request::RunRequest;
 pub use run_tasks::{RunTasks, TaskResult};

@@ -6,7 +6,7 @@ use mesarch_types::{AgentId, Millis, Quantities, Resources, TaskId, WallMillis, 
 use minicbor::{Decode, Encode};
 use serde::Serialize;
 
-use super::{Fingerprint, Location, RunRequest, RunTasks, ServiceSpec, Stalls};
+use super::{Fingerprint, Location, Outage, RunRequest, RunTasks, ServiceSpec, Stalls};
 use crate::level_1::SlotStalls;
 
 /// A service or job. The record outlasts its definition until its instances have ended.
@@ -68,9 +68,9 @@ pub struct Service {
     /// True if an instance of the service is ready, or was at some time.
     #[cbor(n(17), default, skip_if = "cbor::is_default")]
     pub has_been_ready: bool,
-    /// Cluster time since which a service that should run, and has been ready, has had no ready instance.
+    /// Replaced by [`Service::outage`] at feature level 2. Cluster time since which no instance is ready.
     #[n(18)]
-    pub outage_since: Option<Millis>,
+    pub outage_since_of_level_1: Option<Millis>,
     /// True if a later revision than `completed` may have started with writable data.
     #[cbor(n(22), default, skip_if = "cbor::is_default")]
     pub may_have_migrated: bool,
@@ -81,6 +81,9 @@ pub struct Service {
     /// The evidence for and against the newest templates, the newest first.
     #[cbor(n(24), default, skip_if = "cbor::is_default")]
     pub stalls: Vec<Stalls>,
+    /// The last outage of a service that should run, and has been ready. It may have ended.
+    #[cbor(n(25), default, skip_if = "cbor::is_default")]
+    pub outage: Option<Outage>,
 }
 
 /// An image that a job can run while its registry is down.

@@ -14,7 +14,7 @@ use mesarch_proto::mesos::v1::{ExecutorInfo, FrameworkInfo, TaskInfo, TaskStatus
 use mesarch_state::{
     Applied, Command, FEATURE_LEVEL_MAX, State,
     command::*,
-    model::{MachineId, MachineMode, MasterEvent, PolicyFault, Task},
+    model::{MachineId, MachineMode, MasterEvent, MasterHost, PolicyFault, ProblemReport, Task},
 };
 use mesarch_types::{
     AgentId, BoundedRegex, ClusterId, CommandStamp, Constraint, Constraints, Conversion, Disk, Epoch,
@@ -110,6 +110,18 @@ impl Driver {
                 node: u64::from(b % 2),
                 is_lost: c < 160,
             }),
+            0 if a < 96 && b < 32 => Command::RecordBackup,
+            0 if a < 96 && b < 64 => Command::RecordMasterHost(MasterHost {
+                node: u64::from(c % 2),
+                hostname: format!("m{c}"),
+                domain: (c < 128).then(|| "eu/a".to_owned()),
+            }),
+            0 if a < 96 && b < 128 => Command::RecordProblems(vec![ProblemReport {
+                code: "service_down".to_owned(),
+                ids: vec![format!("s{}", c % 2)],
+                cause: "A service is down".to_owned(),
+                since: (c < 128).then_some(WallMillis(c.into())),
+            }]),
             0 if a < 96 => Command::SetLevel(SetLevel { level: FEATURE_LEVEL_MAX }),
             0..=3 if few_agents || b < 16 => self.register(a, b),
             0..=3 => self.attach(a, b, c),

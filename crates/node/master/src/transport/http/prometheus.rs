@@ -27,7 +27,7 @@ struct Labels<'a> {
     mesarch_component: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     agent: Option<&'a str>,
-    /// The name of an agent, whose target is its IP address.
+    /// The name of a machine whose target is its IP address.
     #[serde(skip_serializing_if = "Option::is_none")]
     instance: Option<String>,
 }
@@ -37,9 +37,11 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
     node::prometheus(server.exporter.as_ref().map(|exporter| {
         || {
             metrics::maintenance(&server.newest().state);
-            metrics::failures_tolerated(health::local(server).failures_tolerated);
+            let health = health::local(server);
+            metrics::failures_tolerated(health.failures_tolerated);
 
             let mut text = exporter.render();
+            text.push_str(&metrics::render_members(&health));
             text.push_str(&server.resource_seconds.load());
             if let Leadership::Leading(leader) = &*server.leadership.borrow() {
                 text.push_str(&leader.cluster_metrics.load());
@@ -52,13 +54,17 @@ pub(super) fn metrics(server: &ServerContext) -> Response<Body> {
 /// Lists the members and the agents, except unreachable ones. Every master answers from its own state, so
 /// that monitoring works without a leader.
 pub(super) async fn targets(server: &ServerContext) -> Response<Body> {
-    let members = health::local(server).members;
+    let health = health::local(server);
     let published = server.newest();
 
     let write = move || {
-        let masters = members.into_iter().map(|member| TargetGroup {
-            targets: [member.client],
-            labels: Labels { mesarch_component: "master", agent: None, instance: None },
+        let masters = health.members.iter().map(|member| TargetGroup {
+            targets: [member.client.clone()],
+            labels: Labels {
+                mesarch_component: "master",
+                agent: None,
+                instance: Some(health.instance_of(member)).filter(|instance| *instance != member.client),
+            },
         });
         let agents = published.state.agents().map(|agent| TargetGroup {
             targets: [authority(agent.spec.host(), agent.spec.port)],

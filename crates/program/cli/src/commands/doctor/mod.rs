@@ -142,6 +142,16 @@ async fn stack_authors(target: &Target) -> Option<Check> {
     Some(Check::new("stacks", String::new(), ("warning", advice), findings))
 }
 
+fn even_voters(voters: usize) -> Option<Check> {
+    if voters == 0 || !voters.is_multiple_of(2) {
+        return None;
+    }
+
+    let finding =
+        format!("{voters} voters survive no more failures than {}, and each of them can fail", voters - 1);
+    Some(Check::new("quorum", String::new(), ("warning", "use three or five masters"), vec![finding]))
+}
+
 async fn examine(target: &Target) -> Result<Vec<Check>> {
     let operator = target.viewer()?;
     let summary = operator.summary(SummaryRequest::default()).await?;
@@ -208,6 +218,7 @@ async fn examine(target: &Target) -> Result<Vec<Check>> {
             silent,
         ),
     ];
+    checks.extend(even_voters(summary.masters.iter().filter(|master| master.is_voter).count()));
     let good = format!("{} without problems", count(agents.len(), "agent"));
     checks.push(Check::new(
         "work",

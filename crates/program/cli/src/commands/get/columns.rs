@@ -113,6 +113,7 @@ impl Row for Master {
         vec![
             column("ADDRESS", Exact, |master: &Self, _| master.address.clone()),
             column("ROLE", State, |master, _| master.state().to_string().replace('_', " ")),
+            column("HOST", Exact, |master, _| or_dash(master.hostname.clone())),
             wide("NODE", Number, |master, _| master.node.to_string()),
             wide("DOMAIN", Exact, |master, _| or_dash(master.domain.clone())),
         ]

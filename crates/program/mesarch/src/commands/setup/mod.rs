@@ -23,7 +23,7 @@ use mesarch_consensus::ListenAddresses;
 use mesarch_proto::admin::{MembersRequest, StatusRequest, admin_client::AdminClient};
 use mesarch_proto::security::{CreateTokenRequest, security_client::SecurityClient};
 use mesarch_security::{Identity, JoinToken, MachineRole, write_private};
-use mesarch_types::address::parse_listen;
+use mesarch_types::{FaultDomain, address::parse_listen};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -31,7 +31,7 @@ use crate::commands::agent;
 use crate::settings::{SettingsFile, host_name};
 use crate::systemd;
 use plan::{Machine, Plan, Request};
-use systemd_unit::{Unit, final_error};
+use systemd_unit::{Unit, final_error, systemctl};
 
 /// Maximum time from the start of the unit until it is healthy.
 const HEALTHY_WITHIN: Duration = Duration::from_secs(180);
@@ -40,6 +40,7 @@ const CHECK_WITHIN: Duration = Duration::from_secs(15);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two messages about a long wait.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+const BACKUP_ENVIRONMENT_FILE: &str = "/etc/mesarch/backup.env";
 const TOKEN_BYTES_MAX: u64 = 8192;
 /// Lifetime of the tokens that `init` prints. It is short, because they stay in terminals and histories.
 const TOKEN_MINUTES: u64 = 60;
@@ -50,6 +51,7 @@ const INIT_EXAMPLES: &str = "\
 Examples:
   mesarch init                      prints the commands for the other machines
   mesarch init --listen 10.0.0.1    on a machine with several networks
+  mesarch init --domain eu/a        in a cluster with several zones
 
 Needs root and the units of the package. A repetition keeps the cluster, and prints new tokens.";
 
@@ -69,6 +71,8 @@ pub(crate) struct InitArguments {
     /// Address of this machine in the cluster [default: its address on the default route]
     #[arg(long, value_parser = parse_listen::<5050>, value_name = "IP[:PORT]")]
     listen: Option<SocketAddr>,
+    #[command(flatten)]
+    location: Location,
 }
 
 /// Adds this machine to a cluster, as a master or an agent
@@ -81,13 +85,25 @@ pub(crate) struct JoinArguments {
     /// Address of this machine in the cluster [default: its address on the route to the masters]
     #[arg(long, value_name = "IP[:PORT]")]
     listen: Option<String>,
+    #[command(flatten)]
+    location: Location,
+}
+
+#[derive(clap::Args)]
+struct Location {
+    /// Zone of this machine, such as eu/a: the machines that can fail together. Replicas are spread over zones,
+    /// and `status` says whether the masters survive the loss of one. Use the same region on all machines
+    #[arg(long, value_name = "REGION/ZONE")]
+    domain: Option<FaultDomain>,
 }
 
 pub(crate) fn init(arguments: &InitArguments) -> Result<ExitCode> {
     let machine = read_machine(MachineRole::Master)?;
-    let request = Request { token: None, listen: arguments.listen };
+    let request =
+        Request { token: None, listen: arguments.listen, domain: arguments.location.domain.clone() };
     let runtime = command_runtime()?;
     runtime.block_on(set_up(&machine, &request))?;
+    turn_backups_on(&machine);
 
     let keys = machine.keys();
     let (address, operator) = local_operator(&keys)?;
@@ -118,12 +134,45 @@ pub(crate) fn join(arguments: &JoinArguments) -> Result<ExitCode> {
     });
     let listen = listen.transpose().map_err(|error| usage(format!("--listen: {error}")))?;
     let machine = read_machine(role)?;
-    let request = Request { token: Some(read_token(role)?), listen };
+    let request =
+        Request { token: Some(read_token(role)?), listen, domain: arguments.location.domain.clone() };
 
     command_runtime()?.block_on(set_up(&machine, &request))?;
     print(&format!("{} is a healthy {role} of the cluster.\n", machine.host_name))?;
+    if role == MachineRole::Master {
+        turn_backups_on(&machine);
+    }
     warn_of_public_address(role)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// A failure is only a warning, because the master runs.
+fn turn_backups_on(machine: &Machine) {
+    match start_backup_timer(machine) {
+        Ok(()) => eprint(
+            "this master saves a backup every hour in /var/lib/mesarch/backups; copy them to another place",
+        ),
+        Err(error) => eprint(&format!("warning: this master saves no backups: {}", causes(&error))),
+    }
+}
+
+fn start_backup_timer(machine: &Machine) -> Result<()> {
+    let path = Path::new(BACKUP_ENVIRONMENT_FILE);
+    let environment = read_environment(path)?;
+    let wanted = plan::backup_environment(machine, &environment);
+    if wanted != environment {
+        write_private(path, &wanted)?;
+    }
+
+    systemctl(&["enable", "--now"], "mesarch-backup.timer").map(drop)
+}
+
+/// Reads a file of variables, which may be missing.
+fn read_environment(path: &Path) -> Result<String> {
+    match std::fs::read_to_string(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        read => read.with_context(|| format!("cannot read {}", path.display())),
+    }
 }
 
 /// Repeats the warning of the unit, whose log nobody reads after a success.
@@ -182,11 +231,7 @@ fn read_machine(role: MachineRole) -> Result<Machine> {
         table.extend(own.clone());
     }
 
-    let path = unit.environment_file();
-    let environment = match std::fs::read_to_string(&path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        read => read.with_context(|| format!("cannot read {}", path.display()))?,
-    };
+    let environment = read_environment(&unit.environment_file())?;
     let machine = Machine { role, host_name, table, environment, ca: None };
     Ok(Machine { ca: Identity::stored_ca(&machine.keys())?, ..machine })
 }

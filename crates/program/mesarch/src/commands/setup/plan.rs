@@ -1,9 +1,11 @@
 //! Decides with which variables a unit starts. This module does no I/O.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use mesarch_client::local_master::KEYS_DEFAULT;
 use mesarch_security::{Fingerprint, JoinToken, MachineRole};
+use mesarch_types::FaultDomain;
 use toml::{Table, Value};
 
 /// The state of this machine before the command.
@@ -60,6 +62,7 @@ pub(super) struct Request {
     /// `None` creates a cluster.
     pub(super) token: Option<JoinToken>,
     pub(super) listen: Option<SocketAddr>,
+    pub(super) domain: Option<FaultDomain>,
 }
 
 /// Reason why the command changes nothing.
@@ -104,11 +107,13 @@ impl Plan {
 
         // The address must outlive a reboot during the setup, and the loss of the data directory: only there
         // does a later `init` hear the other masters.
-        if let Some(listen) = request.listen
-            && machine.setting("listen") != Some(listen.to_string())
-        {
-            let name = format!("MESARCH_{}_LISTEN", machine.role).to_uppercase();
-            set_variable(&mut plan.environment, &name, &listen.to_string());
+        let listen = request.listen.map(|listen| listen.to_string());
+        let domain = request.domain.as_ref().map(ToString::to_string);
+        for (flag, value) in [("listen", listen), ("domain", domain)] {
+            if let Some(value) = value.filter(|value| machine.setting(flag).as_ref() != Some(value)) {
+                let name = format!("MESARCH_{}_{flag}", machine.role).to_uppercase();
+                set_variable(&mut plan.environment, &name, &value);
+            }
         }
 
         let has_name = machine.setting("hostname").is_some() || machine.setting("advertise").is_some();
@@ -117,6 +122,18 @@ impl Plan {
         }
         Ok(plan)
     }
+}
+
+/// Returns the content of `backup.env` with which the backups find the keys of a master.
+pub(super) fn backup_environment(machine: &Machine, present: &str) -> String {
+    const VARIABLE: &str = "MESARCH_MASTER_KEYS";
+
+    let mut environment = present.to_owned();
+    let keys = machine.keys();
+    if keys != Path::new(KEYS_DEFAULT) && !present.lines().any(|line| line.trim().starts_with(VARIABLE)) {
+        set_variable(&mut environment, VARIABLE, &keys.display().to_string());
+    }
+    environment
 }
 
 fn check(machine: &Machine, request: &Request) -> Result<(), Refusal> {
@@ -163,15 +180,19 @@ mod tests {
     }
 
     fn join(role: MachineRole) -> Request {
-        Request { token: Some(JoinToken::generate(role, CA, vec!["m1:5050".to_owned()])), listen: None }
+        Request {
+            token: Some(JoinToken::generate(role, CA, vec!["m1:5050".to_owned()])),
+            listen: None,
+            domain: None,
+        }
     }
 
     #[test]
     fn only_the_first_start_of_a_new_master_bootstraps() {
-        let init = Request { token: None, listen: "10.0.0.1:5050".parse().ok() };
+        let init = Request { token: None, listen: "10.0.0.1:5050".parse().ok(), domain: "eu/a".parse().ok() };
         let new = machine(Master, "", "");
         let plan = Plan::new(&new, &init).unwrap();
-        assert_eq!(plan.environment, "MESARCH_MASTER_LISTEN=10.0.0.1:5050\n");
+        assert_eq!(plan.environment, "MESARCH_MASTER_LISTEN=10.0.0.1:5050\nMESARCH_MASTER_DOMAIN=eu/a\n");
         assert_eq!(plan.setup_environment, "MESARCH_MASTER_BOOTSTRAP=true\n");
         let interrupted = machine(Master, "", &plan.environment);
         assert_eq!(Plan::new(&interrupted, &init), Ok(plan));
@@ -210,9 +231,18 @@ mod tests {
     }
 
     #[test]
+    fn backups_find_the_keys_in_another_data_directory() {
+        let moved = machine(Master, "data-dir = '/a'", "");
+        let environment = backup_environment(&moved, "MESARCH_BACKUPS_KEPT=2");
+        assert_eq!(environment, "MESARCH_BACKUPS_KEPT=2\nMESARCH_MASTER_KEYS=/a/security\n");
+        assert_eq!(backup_environment(&moved, &environment), environment);
+        assert_eq!(backup_environment(&machine(Master, "", ""), ""), "");
+    }
+
+    #[test]
     fn the_keys_follow_the_settings() {
         for (machine, expected) in [
-            (machine(Master, "", "# MESARCH_MASTER_DATA_DIR=/b"), mesarch_client::local_master::KEYS_DEFAULT),
+            (machine(Master, "", "# MESARCH_MASTER_DATA_DIR=/b"), KEYS_DEFAULT),
             (machine(Master, "data_dir = '/a'", ""), "/a/security"),
             (machine(Agent, "work-dir = '/a'", "MESARCH_AGENT_WORK_DIR=\"/b\""), "/b/security"),
         ] {

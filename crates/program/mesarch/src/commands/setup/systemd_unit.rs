@@ -30,17 +30,7 @@ impl Unit {
 
     /// Runs `systemctl` for this unit, and returns its output.
     pub(super) fn systemctl(&self, arguments: &[&str]) -> Result<String> {
-        let output = Command::new("systemctl").args(arguments).arg(self.to_string()).output();
-        let output = output.context("cannot run systemctl")?;
-
-        let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(
-            output.status.success(),
-            "`systemctl {} {self}` failed: {}",
-            arguments.join(" "),
-            errors.trim()
-        );
-        Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        systemctl(arguments, &self.to_string())
     }
 
     pub(super) fn property(&self, name: &str) -> Result<String> {
@@ -64,6 +54,16 @@ impl Unit {
             .output();
         output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
     }
+}
+
+/// Runs `systemctl` for a unit, and returns its output.
+pub(super) fn systemctl(arguments: &[&str], unit: &str) -> Result<String> {
+    let output = Command::new("systemctl").args(arguments).arg(unit).output();
+    let output = output.context("cannot run systemctl")?;
+
+    let errors = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "`systemctl {} {unit}` failed: {}", arguments.join(" "), errors.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 /// Finds the error with which the program has ended, among its log lines and those of systemd.

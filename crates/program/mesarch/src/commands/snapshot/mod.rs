@@ -4,7 +4,7 @@ mod restore;
 mod retention;
 mod save;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
@@ -12,7 +12,7 @@ use mesarch_state::{State, snapshot};
 use mesarch_storage::SnapshotFile;
 use serde_json::{Value, json};
 
-use crate::commands::debug;
+use crate::commands::{cluster_restore::check_key, debug};
 use mesarch_cli::admin_request::Output;
 use mesarch_cli::exit_status::{causes, usage};
 use mesarch_cli::format::utc;
@@ -24,6 +24,7 @@ Examples:
   mesarch snapshot save mesarch-2026-01-31.snapshot
   mesarch snapshot save /backups --keep 48                      add a backup to a directory, and delete old ones
   mesarch snapshot inspect --data-dir /var/lib/mesarch/master   inspect the snapshots of a stopped master
+  mesarch snapshot inspect FILE --cluster-key cluster.key       check that your copy of the key opens a backup
   mesarch snapshot inspect FILE -o json";
 
 /// Saves, inspects and restores snapshots of the masters' state
@@ -39,6 +40,7 @@ enum Action {
     Save(save::Arguments),
     Restore(restore::Arguments),
     /// Verifies the checksum of a snapshot and shows its contents; exit status 1 if a snapshot is damaged
+    /// or the key is wrong
     Inspect {
         /// Snapshot file
         #[arg(required_unless_present = "data_dir", conflicts_with = "data_dir")]
@@ -46,6 +48,9 @@ enum Action {
         /// Inspect all snapshots of a stopped master, or of a copy of its data directory
         #[arg(long, value_name = "DIR")]
         data_dir: Option<PathBuf>,
+        /// Check that this copy of cluster.key opens the snapshot; a restore needs that key
+        #[arg(long, value_name = "FILE")]
+        cluster_key: Option<PathBuf>,
         /// Output format
         #[arg(long, short, default_value = "table")]
         output: Output,
@@ -54,13 +59,20 @@ enum Action {
 
 pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.action {
-        Action::Inspect { file, data_dir, output } => inspect_all(file, data_dir, output),
+        Action::Inspect { file, data_dir, cluster_key, output } => {
+            inspect_all(file, data_dir, cluster_key.as_deref(), output)
+        }
         Action::Save(arguments) => save::run(&arguments),
         Action::Restore(arguments) => restore::run(&arguments),
     }
 }
 
-fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output) -> Result<ExitCode> {
+fn inspect_all(
+    file: Option<PathBuf>,
+    data_dir: Option<PathBuf>,
+    key: Option<&Path>,
+    output: Output,
+) -> Result<ExitCode> {
     let files = match (&file, &data_dir) {
         (Some(file), _) if file.metadata().is_ok_and(|found| !found.is_file()) => {
             return Err(usage(format!(
@@ -78,7 +90,7 @@ fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output)
 
     let mut intact = true;
     for file in files {
-        match file.map_err(anyhow::Error::from).and_then(|file| inspect(&file)) {
+        match file.map_err(anyhow::Error::from).and_then(|file| inspect(&file, key)) {
             Ok(properties) => print(&shown(&properties, output)?)?,
             Err(error) => {
                 intact = false;
@@ -90,9 +102,15 @@ fn inspect_all(file: Option<PathBuf>, data_dir: Option<PathBuf>, output: Output)
 }
 
 /// Returns the properties of a snapshot in display order. The caller has already verified the checksum.
-fn inspect(file: &SnapshotFile) -> Result<Vec<(&'static str, Value)>> {
+fn inspect(file: &SnapshotFile, key: Option<&Path>) -> Result<Vec<(&'static str, Value)>> {
     let path = file.path();
     let state = decode(file).with_context(|| path.display().to_string())?;
+    let key_verdict = match key {
+        _ if state.security().authority.is_none() => "not needed",
+        Some(key) => check_key(&state, key).map(|()| "good")?,
+        None => "needed for a restore; check your copy with --cluster-key",
+    };
+
     let covered = file.meta().last_log_id;
     let members = file.meta().last_membership.membership();
     let counts = state.counts();
@@ -102,6 +120,7 @@ fn inspect(file: &SnapshotFile) -> Result<Vec<(&'static str, Value)>> {
         ("file", json!(path)),
         ("bytes", json!(file.bytes())),
         ("checksum", json!("good")),
+        ("cluster_key", json!(key_verdict)),
         ("time", json!(utc(state.wall().0))),
         ("index", json!(covered.map(|covered| covered.index))),
         ("term", json!(covered.map(|covered| covered.leader_id.term))),

@@ -27,6 +27,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     let last = file.meta().last_log_id.context("the snapshot contains no log entry")?;
     let members = file.meta().last_membership.nodes().map(|(node, _)| *node).collect();
     let addresses = file.meta().last_membership.nodes().map(|(_, info)| info.client.clone()).collect();
-    create_data_dir(&arguments.target, RestorePoint { state, last, members, addresses })?;
+    let source = arguments.file.clone();
+    create_data_dir(&arguments.target, RestorePoint { source, state, last, members, addresses })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -8,7 +8,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use mesarch_proto::admin::{SaveSnapshotRequest, SnapshotHeader, SnapshotPiece, snapshot_piece::Piece};
+use mesarch_proto::admin::{
+    RecordBackupRequest, SaveSnapshotRequest, SnapshotHeader, SnapshotPiece, snapshot_piece::Piece,
+};
 use mesarch_storage::SnapshotFile;
 use mesarch_types::ClusterId;
 use tempfile::NamedTempFile;
@@ -17,7 +19,7 @@ use tonic::Streaming;
 
 use super::retention;
 use mesarch_cli::admin_request::{Target, ask, ask_any_master};
-use mesarch_cli::exit_status::usage;
+use mesarch_cli::exit_status::{causes, usage};
 use mesarch_cli::messages::eprint;
 use mesarch_cli::process::{command_runtime, print};
 
@@ -27,7 +29,7 @@ const PIECE_WITHIN: Duration = Duration::from_secs(60);
 /// Saves the masters' state to a file while the cluster runs
 ///
 /// The file contains all changes that were acknowledged before the command started. It is verified completely
-/// before it gets its final name.
+/// before it gets its final name. Only then does the cluster count it as its last backup.
 #[derive(clap::Args)]
 pub(super) struct Arguments {
     /// File to write; it must not exist. With `-`, the checked backup goes to standard output, through a
@@ -38,7 +40,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "N")]
     keep: Option<NonZeroUsize>,
     /// Read from the first master of --master that answers, even without a leader; the state may be out of
-    /// date
+    /// date, so it does not count as the last backup
     #[arg(long)]
     stale: bool,
     #[command(flatten)]
@@ -58,7 +60,23 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         }
         Some(keep) => command_runtime()?.block_on(add_to_directory(arguments, path, keep))?,
     }
+
+    if !arguments.stale {
+        report_stored(&arguments.target)?;
+    }
     Ok(ExitCode::SUCCESS)
+}
+
+/// A failure is only a warning, because the backup is good.
+fn report_stored(target: &Target) -> Result<()> {
+    let report = ask(target, async |mut client| client.record_backup(RecordBackupRequest {}).await);
+    if let Err(error) = command_runtime()?.block_on(report) {
+        eprint(&format!(
+            "warning: the backup is stored, but the cluster has not recorded that: {}",
+            causes(&error)
+        ));
+    }
+    Ok(())
 }
 
 async fn add_to_directory(arguments: &Arguments, directory: &Path, keep: NonZeroUsize) -> Result<()> {

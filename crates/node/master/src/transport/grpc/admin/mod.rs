@@ -14,10 +14,11 @@ use mesarch_proto::admin::{
     ExplainReply, ExplainRequest, GetPolicyReply, GetPolicyRequest, GetPrioritiesReply, GetPrioritiesRequest,
     GetQuotaReply, GetQuotaRequest, GetWeightsReply, GetWeightsRequest, GetWhitelistReply,
     GetWhitelistRequest, Member, MembersReply, MembersRequest, PromoteMemberReply, PromoteMemberRequest,
-    RemoveMemberReply, RemoveMemberRequest, SaveSnapshotRequest, SetPolicyReply, SetPolicyRequest,
-    SetPrioritiesReply, SetPrioritiesRequest, SetQuotaReply, SetQuotaRequest, SetWeightsReply,
-    SetWeightsRequest, SetWhitelistReply, SetWhitelistRequest, SnapshotPiece, StatusReply, StatusRequest,
-    TransferLeaderReply, TransferLeaderRequest, admin_server::Admin,
+    RecordBackupReply, RecordBackupRequest, RemoveMemberReply, RemoveMemberRequest, SaveSnapshotRequest,
+    SetPolicyReply, SetPolicyRequest, SetPrioritiesReply, SetPrioritiesRequest, SetQuotaReply,
+    SetQuotaRequest, SetWeightsReply, SetWeightsRequest, SetWhitelistReply, SetWhitelistRequest,
+    SnapshotPiece, StatusReply, StatusRequest, TransferLeaderReply, TransferLeaderRequest,
+    admin_server::Admin,
 };
 use mesarch_state::{Published, State, Viewer};
 use mesarch_types::{AgentId, Conversion, FrameworkId, NodeId, Resources, Unavailability};
@@ -47,6 +48,14 @@ impl Admin for Service {
             .map_err(|error| status(&error))?;
         let consensus = self.server.consensus.status();
         Ok(Response::new(snapshot_download::stream_file(&consensus, file)))
+    }
+
+    async fn record_backup(
+        &self,
+        request: Request<RecordBackupRequest>,
+    ) -> Result<Response<RecordBackupReply>, Status> {
+        self.operate(&context(&request)?, (), async |operator, ()| operator.record_backup().await).await?;
+        Ok(Response::new(RecordBackupReply {}))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusReply>, Status> {

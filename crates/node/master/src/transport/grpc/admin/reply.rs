@@ -102,6 +102,7 @@ pub(super) fn members(health: &Health) -> MembersReply {
             voter: member.is_voter,
         }),
         state: health.state_of(member).into(),
+        hostname: member.hostname.clone().unwrap_or_default(),
         healthy: member.is_healthy,
         healthy_ms: health.stable_ms(member).unwrap_or(0),
         silent_ms: member.silent_ms,
