@@ -544,7 +544,7 @@ async fn diagnosis() -> Result<()> {
     watched.skip_to("unreachable").await?;
     let follower = (cluster.wait_for_leader().await? + 1) % 3;
     cluster.masters[follower].kill()?;
-    let silent = format!("({}) is unreachable", cluster.masters[follower].address);
+    let silent = format!(", {}) is unreachable", cluster.masters[follower].address);
     shell.shows("doctor", &[&silent]).await?;
     shell.exits(1, "doctor", "").await?;
     cluster.kill_leader().await?;

@@ -444,7 +444,8 @@ async fn rows_are_those_of_the_state(dev: &Dev) -> Result<()> {
     let role = |master: &String| if dev.ready["leader"] == master.as_str() { "leader" } else { "follower" };
     let expect: Vec<Vec<String>> =
         masters.iter().map(|master| vec![master.clone(), role(master).to_owned()]).collect();
-    ensure!(rows("masters").await? == expect, "{expect:?}");
+    let found = rows("masters").await?;
+    ensure!(found.iter().map(|row| &row[..2]).eq(&expect), "{found:?}");
     for row in rows("agents").await? {
         let own = registered(&row[0])?;
         let cores = own["resources"]["cpus"].as_f64().unwrap_or_default();

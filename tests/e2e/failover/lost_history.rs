@@ -56,7 +56,7 @@ async fn start_with_lost_history() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::start(3, 0, Settings::default()).await?;
     let keeper = lose_history(&mut cluster).await?;
 
-    let cause = format!("kept only by master {} (up to entry", cluster.node_id(keeper));
+    let cause = format!("kept only by master {} (", cluster.node_id(keeper));
     for master in cluster.addresses() {
         let page = wait_for("`status` to name the keeper", async || {
             let page = run(&master, &["status"]).await.ok()?.out;

@@ -248,7 +248,7 @@ async fn restart_on_wrong_port(master: &mut Node, masters: &str) -> Result<()> {
     master.start()?;
     let told = format!("client address {free}, but the cluster reaches it at {known}");
     wait_for("the wrong port in its log", async || master.log().contains(&told).then_some(())).await?;
-    prints(masters, "status", &format!("({known}) runs at another address")).await?;
+    prints(masters, "status", &format!("{known}) runs at another address")).await?;
     master.kill()?;
     master.forget_flag("--listen");
     master.add_flag(&format!("--listen={known}"));

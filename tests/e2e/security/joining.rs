@@ -197,14 +197,19 @@ async fn machines_that_are_replaced_without_a_removal_never_cost_the_quorum() ->
             (member["role"] == "voter" || member["role"] == "leader").then_some(())
         })
         .await?;
+
+        // The record follows the change, and the old master may be the leader that writes it.
+        wait_for("a record for each vote that was passed", async || {
+            let audit = administer(&cluster, &["audit", "demote_member"]).await.ok()?;
+            (1..=old).all(|node| audit.contains(&format!("master {node}"))).then_some(())
+        })
+        .await?;
         cluster.masters[old].kill()?;
     }
 
     wait_for("a change", async || administer(&cluster, &["weights", "set", "eng=2"]).await.ok()).await?;
     let status = run_as(&cluster, None, &["status"]).await?.out;
     ensure!(status.matches("does not vote").count() == 2 && status.contains("members remove 1"), "{status}");
-    let audit = administer(&cluster, &["audit", "demote_member"]).await?;
-    ensure!(audit.contains("master 1") && audit.contains("master 2"), "{audit}");
     let doctor = run_as(&cluster, None, &["doctor"]).await?.out;
     ensure!(doctor.contains("4 voters survive no more failures than 3"), "{doctor}");
     Ok(())

@@ -1,4 +1,5 @@
-//! Checks what Alertmanager sends to people: an outage is reported once, and is resolved only when it has ended.
+//! Checks what Alertmanager sends to people: an outage is reported once, and is resolved only when it has
+//! ended.
 
 use std::fs;
 use std::time::Duration;

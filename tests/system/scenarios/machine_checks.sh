@@ -44,6 +44,7 @@ case_a_lost_master_is_named_by_its_host_and_its_problem_leaves_events() {
   eventually prints 'master_unreachable .*ended .*host3' mesarch events
 }
 
+# shellcheck disable=SC2120 # `with_join_token` passes a flag.
 start_agent_without_address() { spawn a1 a1 mesarch agent --work-dir=a1 --hostname=node1 --no-limits --no-packet-rules "$@"; }
 
 case_an_agent_that_gets_another_address_exits_and_continues_there() {

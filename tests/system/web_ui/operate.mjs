@@ -78,7 +78,7 @@ async function pages() {
     ["/ui/stacks", /Stacks/],
     ["/ui/roles", /At its limit/],
     ["/ui/maintenance", /spare-2, other\s+Planned/],
-    ["/ui/masters", /Master \d leads[^]*Healthy/],
+    ["/ui/masters", /Master \d \(\S+\) leads[^]*Healthy/],
     ["/ui/audit", /Update quota/],
     ["/ui/search?q=e", /web-shop/],
     ["/ui/agents/1-S99", /Agent not found/],

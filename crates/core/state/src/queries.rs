@@ -123,8 +123,8 @@ impl State {
         }
     }
 
-    /// The last problems that have ended, in that order, and then the present ones. Empty for a viewer who may
-    /// not see everything.
+    /// The last problems that have ended, in that order, and then the present ones. Empty for a viewer who
+    /// may not see everything.
     pub fn problem_records(&self) -> &[ProblemRecord] {
         &self.meta.problems
     }

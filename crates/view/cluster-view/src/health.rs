@@ -214,8 +214,8 @@ impl Health {
         self.member(node).map_or_else(|| node.to_string(), Member::label)
     }
 
-    /// Returns the label `instance` of a member in Prometheus. It has the host name in place of an IP address,
-    /// if no other member has that name.
+    /// Returns the label `instance` of a member in Prometheus. It has the host name in place of an IP
+    /// address, if no other member has that name.
     pub fn instance_of(&self, member: &Member) -> String {
         let namesakes = self.members.iter().filter(|other| other.hostname == member.hostname).count();
         match (&member.hostname, member.client.parse::<SocketAddr>()) {

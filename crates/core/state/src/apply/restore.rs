@@ -54,8 +54,8 @@ impl State {
         }
     }
 
-    /// Adds the restore to the audit trail of a state whose last log entry has the index `last`. `source` names
-    /// the backup, and `content` describes it.
+    /// Adds the restore to the audit trail of a state whose last log entry has the index `last`. `source`
+    /// names the backup, and `content` describes it.
     pub fn audit_restore(
         &mut self,
         last: u64,

@@ -293,7 +293,7 @@ fn record_unmet_guarantees(state: &State, entries: &[QueueEntry], now: f64) {
         let is_within_guarantee = |entry: &&&QueueEntry| {
             quota.guarantees().iter().all(|(name, guarantee)| {
                 let wanted = entry.resources.get(&name.to_string()).copied().unwrap_or_default();
-                let left = guarantee.to_f64() - used(&name.to_string());
+                let left = guarantee.to_f64() - used(name);
                 left > 0.0 && wanted <= left
             })
         };

@@ -1,4 +1,5 @@
-//! Records the problems of `mesarch status` in the state, so that each leaves an event when it begins and ends.
+//! Records the problems of `mesarch status` in the state, so that each leaves an event when it begins and
+//! ends.
 
 use std::time::Duration;
 

@@ -131,8 +131,8 @@ impl Operator<'_> {
         Ok(predecessor.is_some())
     }
 
-    /// Returns the lost voter whose vote a joining master takes. If a voter has only just fallen silent, waits
-    /// until it answers or counts as lost.
+    /// Returns the lost voter whose vote a joining master takes. If a voter has only just fallen silent,
+    /// waits until it answers or counts as lost.
     async fn voter_to_succeed(&self, joining: NodeId) -> Option<NodeId> {
         let deadline = Instant::now() + LOSS_WAIT;
         loop {

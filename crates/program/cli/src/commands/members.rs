@@ -436,8 +436,8 @@ mod tests {
         };
         let text = shown(&reply, Output::Table).unwrap();
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[1], ["1", "leader", "yes", "yes", "61.2s", "0.0s", "0", "m1:1", "m1:2"]);
-        assert_eq!(lines[2], ["2", "unreachable", "no", "-", "-", "-", "-", "m2:1", "m2:2"]);
+        assert_eq!(lines[1], ["1", "leader", "yes", "yes", "61.2s", "0.0s", "0", "m1:1", "m1:2", "-"]);
+        assert_eq!(lines[2], ["2", "unreachable", "no", "-", "-", "-", "-", "m2:1", "m2:2", "-"]);
         assert_eq!(lines[4].join(" "), "Master 3 was sent 45.0 of 120.0 MB of a snapshot.");
         assert_eq!(lines[5].join(" "), "Tolerated failures: 0.");
         let json: Value = serde_json::from_str(&shown(&reply, Output::Json).unwrap()).unwrap();

@@ -35,7 +35,8 @@ pub(super) struct Target {
     /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Your copy of cluster.key, which is checked before anything is written. A cluster with security needs it
+    /// Your copy of cluster.key, which is checked before anything is written. A cluster with security needs
+    /// it
     #[arg(long, value_name = "FILE")]
     cluster_key: Option<PathBuf>,
     /// The first master of the new cluster, as host:raftport/clientport, or with an unused node id as

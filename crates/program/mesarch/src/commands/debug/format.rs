@@ -65,8 +65,11 @@ impl FormattedCommand {
             return Ok(formatted);
         }
 
-        let Value::Object(variant) = serde_json::to_value(command)? else { anyhow::bail!("not an object") };
-        let (name, fields) = variant.into_iter().next().context("a command has a name")?;
+        let (name, fields) = match serde_json::to_value(command)? {
+            Value::Object(variant) => variant.into_iter().next().context("a command has a name")?,
+            Value::String(name) => (name, Value::Object(Default::default())),
+            other => anyhow::bail!("{other} is no command"),
+        };
         Ok(Self { name, fields })
     }
 
@@ -161,5 +164,10 @@ mod tests {
         );
         assert_eq!(json["items"][1]["task"], "b");
         assert_eq!(json["items"][0]["uuid"], "0a0a0a0a-0a0a-0a0a-0a0a-0a0a0a0a0a0a");
+    }
+
+    #[test]
+    fn a_command_without_fields_has_a_name() {
+        assert_eq!(FormattedCommand::new(&Command::RecordBackup).unwrap().name, "RecordBackup");
     }
 }

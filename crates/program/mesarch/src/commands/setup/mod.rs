@@ -91,8 +91,9 @@ pub(crate) struct JoinArguments {
 
 #[derive(clap::Args)]
 struct Location {
-    /// Zone of this machine, such as eu/a: the machines that can fail together. Replicas are spread over zones,
-    /// and `status` says whether the masters survive the loss of one. Use the same region on all machines
+    /// Zone of this machine, such as eu/a: the machines that can fail together. Replicas are spread over
+    /// zones, and `status` says whether the masters survive the loss of one. Use the same region on all
+    /// machines
     #[arg(long, value_name = "REGION/ZONE")]
     domain: Option<FaultDomain>,
 }
