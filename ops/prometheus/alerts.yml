@@ -58,7 +58,7 @@ groups:
         expr: |
           (count by (job) (last_over_time(up{mesarch_component="master"}[1d])) unless count by (job) (up{mesarch_component="master"}))
           or absent(last_over_time(up{mesarch_component="master"}[1d]))
-        for: 5m
+        for: 1m
         labels: {severity: critical}
         annotations:
           summary: 'Prometheus knows no master of {{ or $labels.job "Mesarch" }}'

@@ -10,7 +10,7 @@ tests:
       - {series: 'up{job="m",instance="a",mesarch_component="master"}', values: 1x59 stale}
     alert_rule_test: [{alertname: MesarchNotDiscovered, eval_time: 59m, exp_alerts: []}]
     promql_expr_test:
-      - {expr: 'count(ALERTS{alertname="MesarchNotDiscovered",alertstate="firing"})', eval_time: 100m, exp_samples: [{value: 1}]}
+      - {expr: 'count(ALERTS{alertname="MesarchNotDiscovered",alertstate="firing"})', eval_time: 61m, exp_samples: [{value: 1}]}
 
   - name: MesarchNoLeader
     interval: 1m

@@ -127,7 +127,11 @@ impl Agent {
         let address = identity.address;
         let lost = executor_address::unreachable(&options.work_dir, identity.address, listening);
         if let Some(earlier) = lost.first() {
-            return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
+            if crate::agent_info::is_local(earlier.ip()) {
+                return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
+            }
+            // No start of the agent could reach them again, so the recovery ends them.
+            tracing::warn!(executors = lost.len(), %earlier, "ending executors that know only a lost address");
         }
         check_total(&identity, &records)?;
 
