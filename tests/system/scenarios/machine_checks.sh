@@ -52,7 +52,7 @@ case_an_agent_that_gets_another_address_exits_and_continues_there() {
   bootstrap start_master
   with_join_token start_agent_without_address
   await_agents 1
-  mesarch run --detach --launch-timeout=1m --name=stranded --retries=1 sh -c 'echo started; sleep 600'
+  mesarch run --detach --launch-timeout=1m --name=survivor sleep 600
 
   ip -n a1 address flush dev eth0
   ip -n a1 address add 10.0.0.99/24 dev eth0
@@ -65,7 +65,8 @@ case_an_agent_that_gets_another_address_exits_and_continues_there() {
   start_agent_without_address
   await_agents 1
   prints readable mesarch run --launch-timeout=1m echo readable
-  eventually prints '"attempts": 2' mesarch job status stranded -o json
+  prints alive mesarch exec --no-stdin survivor echo alive
+  mesarch job stop --timeout=20s survivor
 }
 
 case_the_drill_of_the_runbook_restores_a_backup() {

@@ -90,8 +90,8 @@ pub fn describe_problem_start(record: &ProblemRecord) -> String {
 
 /// Returns the detail of the event at the end of a problem.
 pub fn describe_problem_end(record: &ProblemRecord, ended: WallMillis) -> String {
-    let since = record.report.since.unwrap_or(record.began);
-    format!("after {}: {}", duration(ended.0.saturating_sub(since.0)), record.report.cause)
+    let time = duration(ended.0.saturating_sub(record.began.0));
+    format!("reported for {time}, at first as: {}", record.report.cause)
 }
 
 fn of_problem(record: &ProblemRecord) -> impl Iterator<Item = Event> {
@@ -243,7 +243,7 @@ impl View {
                     events.push(of_policy(self.state.policy(), record));
                 }
                 // The events of tasks cover those of single instances.
-                for row in self.stacks().iter().filter(|row| row.shows_instances) {
+                for row in self.stacks().filter(|row| row.shows_instances) {
                     let progress =
                         row.stack.events.iter().filter(|record| {
                             record.kind == stack::EventKind::Progress && record.at.0 >= since
@@ -310,7 +310,11 @@ impl View {
             _ => None,
         };
         let again = framework.reregistered.filter(|at| *at != framework.registered);
-        [Some(new(framework.registered, "subscribed")), again.map(|at| new(at, "resubscribed")), last]
+        let first = match self.state.stack_of(&framework.id) {
+            Some(stack) if stack.is_detached_run => "submitted",
+            _ => "subscribed",
+        };
+        [Some(new(framework.registered, first)), again.map(|at| new(at, "resubscribed")), last]
             .into_iter()
             .flatten()
     }

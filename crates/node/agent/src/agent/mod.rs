@@ -130,8 +130,8 @@ impl Agent {
             if crate::agent_info::is_local(earlier.ip()) {
                 return Err(StartError::Moved { earlier: *earlier, address, executors: lost.len() });
             }
-            // No start of the agent could reach them again, so the recovery ends them.
-            tracing::warn!(executors = lost.len(), %earlier, "ending executors that know only a lost address");
+            // No other start of the agent would serve these executors better.
+            tracing::warn!(%earlier, "executors that reconnect over HTTP know only a lost address, and will end");
         }
         check_total(&identity, &records)?;
 
