@@ -93,7 +93,7 @@ async fn life_of_a_stack() -> Result<()> {
     ensure!(shell.json("stack status shop").await?["state"] == "failed", "another command is not the job");
     prints(0, "stack logs shop", "[report.0] no orders\n[report@").await?;
     prints(0, "job run backup --detach", "started run 1").await?;
-    prints(1, "job stop backup 2", "no such run").await?;
+    prints(1, "job stop backup --run 2", "no such run").await?;
     prints(0, "job stop backup", "stopped run 1").await?;
 
     prints(2, "stack plan shop --pull", "need a file").await?;

@@ -382,6 +382,8 @@ fn valid_request(method: &str) -> Vec<u8> {
             security::SetMemberRequest { team: "t".to_owned(), user: NOBODY.to_owned(), is_member: true }
                 .encode_to_vec()
         }
+        "SetUnixUser" => security::SetUnixUserRequest { user: NOBODY.to_owned(), unix_user: "u".to_owned() }
+            .encode_to_vec(),
         // The first field of these requests is a name.
         "SetPolicy" | "AddUser" | "ResetUser" | "RemoveUser" | "SetSecret" | "RemoveSecret"
         | "AddUserToken" | "RemoveUserToken" | "RemoveTeam" | "DrainAgent" | "MarkAgentGone" => {

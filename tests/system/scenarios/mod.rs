@@ -97,6 +97,13 @@ async fn each_case_of_a_script_has_a_test() {
 }
 
 cases! {
+    #[ignore = "system: needs root and PyPI"]
+    accounts:
+    no_teammate_gets_the_account_of_a_member,
+    two_members_run_snakemake_across_a_killed_leader,
+}
+
+cases! {
     #[ignore = "system: needs root and Docker"]
     compose:
     an_application_for_docker_compose_runs_at_the_first_attempt,

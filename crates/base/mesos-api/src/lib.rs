@@ -28,6 +28,7 @@ pub mod convert;
 pub mod essentials;
 pub mod executor;
 pub mod gang;
+pub mod job;
 pub mod json;
 pub mod link;
 mod master_identity;

@@ -452,11 +452,19 @@ impl Permissions {
         permissions
     }
 
-    /// Returns true if these permissions differ from `earlier` at most by further teams.
+    /// Returns the permissions without the right to the user's own account.
+    pub fn without_unix_user(&self) -> Self {
+        let mut permissions = self.clone();
+        permissions.rights.unix_user = None;
+        permissions
+    }
+
+    /// Returns true if these permissions differ from `earlier` at most by further teams, or a first account.
     pub fn extends(&self, earlier: &Self) -> bool {
         self.permissive == earlier.permissive
             && self.lists == earlier.lists
             && self.rights.read_access == earlier.rights.read_access
+            && (earlier.rights.unix_user.is_none() || earlier.rights.unix_user == self.rights.unix_user)
             && earlier.rights.teams.iter().all(|team| self.rights.teams.contains(team))
     }
 

@@ -59,7 +59,7 @@ pub use domain::{FaultDomain, FaultDomainTextError};
 pub use error::with_causes;
 pub use filter::{FILTERS_MAX, REFUSE_DEFAULT, REFUSE_MAX, RefuseFilter, refuse_duration};
 pub use id::*;
-pub use labels::{COMMAND_LABEL, RUN_LABEL, check_label_keys};
+pub use labels::{COMMAND_LABEL, OUTPUT_LABEL, RUN_LABEL, WORKDIR_LABEL, check_label_keys, expand_output};
 pub use quota::{Priority, PriorityError, Quota, QuotaError, QuotaField, Weight, WeightError};
 pub use resource::{
     Conversion, ConversionError, Disk, DiskSource, Quantities, Range, Ranges, Reservation, ReservationKind,

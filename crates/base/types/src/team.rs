@@ -57,6 +57,9 @@ pub struct Rights {
     /// `None` unless the user is read-only.
     #[n(1)]
     pub read_access: Option<ReadAccess>,
+    /// The user's own account on the agents. No other user has a right to it.
+    #[n(2)]
+    pub unix_user: Option<String>,
 }
 
 /// Returns true if a team may have this name. It is then also a valid role and a valid part of the name of a
@@ -90,6 +93,24 @@ pub fn team_of_secret(secret: &str) -> Option<&str> {
     secret.split_once('/').map(|(team, _)| team)
 }
 
+/// Returns true if an action starts or controls a process of the Unix user that it names.
+fn acts_as_unix_user(action: Action) -> bool {
+    use Action::*;
+    matches!(
+        action,
+        RunTask
+            | LaunchNestedAsUser
+            | LaunchNestedUnderParent
+            | LaunchSessionAsUser
+            | LaunchSessionUnderParent
+            | KillNested
+            | WaitNested
+            | RemoveNested
+            | AttachInput
+            | AttachOutput
+    )
+}
+
 impl Team {
     /// Returns true for the role of the team, and for all roles below it.
     pub fn has_role(&self, role: &str) -> bool {
@@ -114,17 +135,7 @@ impl Team {
             | Unreserve | DestroyVolume | UseImage => is_inside,
             UseSecret => is_inside && object.and_then(team_of_secret) == Some(&self.name),
             // An administrator may run a task of the team as root.
-            RunTask
-            | LaunchNestedAsUser
-            | LaunchNestedUnderParent
-            | LaunchSessionAsUser
-            | LaunchSessionUnderParent
-            | KillNested
-            | WaitNested
-            | RemoveNested
-            | AttachInput
-            | AttachOutput => is_inside && object == Some(&self.unix_user),
-            _ => false,
+            _ => acts_as_unix_user(action) && is_inside && object == Some(&self.unix_user),
         }
     }
 
@@ -202,9 +213,12 @@ impl ReadAccess {
 }
 
 impl Rights {
-    /// Returns true if a team or the read access allows the request; see [`Team::allows`].
+    /// Returns true if a team, the read access or the user's own account allows the request; see
+    /// [`Team::allows`].
     pub fn allows(&self, action: Action, object: Option<&str>, role: Option<&str>) -> bool {
-        self.read_access.is_some_and(|access| access.allows(action, object))
+        let is_own_account = object.is_some() && object == self.unix_user.as_deref();
+        (is_own_account && (acts_as_unix_user(action) || action == Action::AccessSandbox))
+            || self.read_access.is_some_and(|access| access.allows(action, object))
             || self.teams.iter().any(|team| team.allows(action, object, role))
     }
 

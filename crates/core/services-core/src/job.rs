@@ -4,7 +4,8 @@ use mesarch_fault_injection::{Fault, on};
 use mesarch_state::{
     command::{PlaceChange, ServiceAction},
     model::stack::{
-        ACTIVE_RUNS_MAX, JobSpec, Overlap, Pause, Phase, Run, RunState, Slot, SlotId, StopReason, WaitReason,
+        ACTIVE_RUNS_MAX, JobSpec, Overlap, Pause, Phase, Place, Run, RunState, Slot, SlotId, StopReason,
+        WaitReason,
     },
 };
 use mesarch_types::{Millis, WallMillis, text::service_of_one_off};
@@ -17,6 +18,7 @@ use crate::{
     orders::{Orders, Request},
     queue::waits_in_queue,
     replacement::{must_return, restart_time},
+    retries,
     rollout::obstacle,
     schedule::Schedule,
 };
@@ -108,6 +110,10 @@ pub(crate) fn end_runs(view: &ServiceView<'_>) -> Vec<ServiceAction> {
 /// Starts an instance in each open slot of the active runs.
 pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
     let mut orders = Orders::default();
+    if !view.context.stack.awaited.is_empty() {
+        return orders;
+    }
+
     for run in view.service.active_runs() {
         let may_overlap = job.overlap == Overlap::Allow || on(Fault::OverlapRuns);
         let overlaps = !may_overlap && view.with_task().any(|other| other.instance.slot.run != run.number);
@@ -117,12 +123,11 @@ pub(crate) fn orders<'a>(view: &ServiceView<'a>, job: &JobSpec) -> Orders<'a> {
             .filter(|(id, slot)| is_open(view, slot, job) && attempt_in(view, *id).is_none());
         for target in open.filter_map(|(id, _)| view.target(id)) {
             // Other work may get the quota of a place on a lost agent, so the place must not return.
-            if target
-                .slot
-                .place
-                .as_ref()
-                .is_some_and(|place| view.context.state.agent(&place.agent).is_none())
-            {
+            let is_useless = |place: &Place| {
+                view.context.state.agent(&place.agent).is_none()
+                    || retries::avoided_agents(view, target).contains(&place.agent)
+            };
+            if target.slot.place.as_ref().is_some_and(is_useless) {
                 let service = view.name.to_owned();
                 orders.places.push(PlaceChange { service, slot: target.id, place: None, successor: None });
                 continue;

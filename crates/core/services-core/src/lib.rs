@@ -26,10 +26,11 @@
 //! | network | `discovery.rs`, `traefik/mod.rs`, `routes.rs`, `open_ports.rs` | Where do requests go? |
 //! | definitions | `definition.rs`, `decompile.rs` | Is a definition valid, and what are its defaults? |
 //! | borrowing | `preemptible.rs` | What must a preemptible stack do without? |
-//! | warnings | `warnings.rs` | May further replicas harm the data of a service? |
 //! | shared data | `context.rs`, `orders.rs` | What do the stages read and pass on? |
 //! | instances | `data.rs`, `replacement.rs`, `level_1.rs`, `stalls.rs`, `pull.rs`, `task.rs` | What does a new instance need? |
 //! | agents | `agents/conditions.rs`, `agents/resources.rs`, `agents/filter.rs`, `agents/mod.rs` | Which agents suit it? |
+//! | warnings | `warnings.rs` | May further replicas harm the data of a service? Can a new job ever start? |
+//! | retries | `retries.rs` | Which agents must the next attempt of a job avoid? |
 //! | guarantees | `headroom.rs` | Do the guarantees of other teams allow an offer? |
 //! | spare room | `spare_room.rs` | Would the instances of a lost agent fit on the others? |
 //! | queue | `queue.rs` | Does a job wait for room without a deadline? |
@@ -89,6 +90,7 @@ mod present_images;
 mod pull;
 mod queue;
 mod replacement;
+mod retries;
 mod rollout;
 mod routes;
 mod schedule;
@@ -131,4 +133,4 @@ pub use template::{check_text, has_own_network, is_memory_limited, template_task
 pub use unknown::end_conflict;
 pub use user_namespaces::UserNamespaces;
 pub use users::{future_users, running_users};
-pub use warnings::replica_warnings;
+pub use warnings::{replica_warnings, run_warnings};

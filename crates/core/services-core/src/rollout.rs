@@ -62,6 +62,8 @@ pub(crate) fn begin(view: &ServiceView<'_>) -> Vec<ServiceAction> {
             Dependency::Satisfied => {}
             // Keep waiting, because a cancellation would also end the rollout of the earlier revision.
             _ if view.service.rollout.phase.is_active() => is_waiting = true,
+            // Among jobs alone, a rerun may still succeed, and no service is kept waiting.
+            Dependency::Failed if !view.context.stack.has_service() => is_waiting = true,
             Dependency::Failed => return cancel("has failed"),
             Dependency::Down if view.context.is_due(dependency_deadline(view)) => {
                 return cancel("is not ready");

@@ -3,6 +3,7 @@
 use mesarch_mesos_api::{
     convert::{ResourceForm, agent_id, resources_to_v1},
     gang::RANK_VARIABLE,
+    job,
 };
 use mesarch_proto::instructions::{AgentPort, DataVolume, Instructions, TaskKind, data_volume::Scope};
 use mesarch_proto::mesos::v1::{
@@ -201,7 +202,19 @@ fn environment(
         variable("MESARCH_HOST", context.state.host_of(&launch.agent).to_owned()),
     ];
     if spec.job.is_some() {
-        variables.push(variable("MESARCH_TASK_INDEX", (launch.slot.number - 1).to_string()));
+        let stack = context.stack;
+        let name = if stack.is_detached_run {
+            stack.name.to_string()
+        } else {
+            format!("{}_{}", stack.name, launch.service)
+        };
+        let amount = |resource| spec.template.resources.get(resource).to_string();
+        variables.extend([
+            variable(job::JOB_VARIABLE, name),
+            variable(job::INDEX_VARIABLE, launch.slot.index().to_string()),
+            variable(job::CPUS_VARIABLE, amount("cpus")),
+            variable(job::MEMORY_VARIABLE, amount("mem")),
+        ]);
     }
     if let Some(Rendezvous { hosts, port }) = gang {
         variables.extend([

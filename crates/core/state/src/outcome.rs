@@ -205,8 +205,12 @@ pub enum SecurityError {
     NodeIdTaken(u64),
     #[error("the team {0:?} exists already with another Unix user")]
     TeamExists(String),
-    #[error("the team {0:?} has this Unix user already; each team needs its own")]
+    #[error("the team {0:?} has this Unix user already; each team and each user needs its own")]
     UnixUserTaken(String),
+    #[error("the user {0:?} has this Unix user already; each team and each user needs its own")]
+    UnixUserOfUser(String),
+    #[error("only members of teams have a Unix user of their own; add {0:?} with `mesarch team join` first")]
+    NoMember(String),
     #[error(
         "a user {0:?} was removed, and a new one would get its frameworks, reservations and ACL rules; choose another name, or add \
          --inherit if it is the same user"

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use mesarch_mesos_api::{command_exit::CommandExit, secrets::is_file};
 use mesarch_proto::instructions::Instructions;
+use mesarch_proto::instructions::TaskKind;
 use mesarch_proto::mesos::v1::{CommandInfo, Resource, TaskInfo, Volume, volume};
 use mesarch_types::user_namespace::UserNamespace;
 use nix::unistd::User;
@@ -35,7 +36,9 @@ use crate::{
     output::OutputFile,
     process::{ProcessId, end_run},
     runtime::{Runtime, select},
-    secret_files, users,
+    secret_files,
+    usage::{TotalUse, measure},
+    users,
     volumes::Sandbox,
 };
 
@@ -139,6 +142,8 @@ pub struct Ending {
     pub exceeded_memory_mb: Option<(u64, u64)>,
     /// A fault of the runtime that explains the end, as a clause that starts with "because" or "while".
     pub circumstances: Option<&'static str>,
+    /// The CPU time and memory that the task of a job has used; zero for other tasks.
+    pub total_use: TotalUse,
 }
 
 impl Ending {
@@ -195,7 +200,12 @@ impl Container {
 
         let Started { running, wait } = started?;
         let wait = Box::pin(async move {
-            let ending = wait.await;
+            let ending = if self.instructions.kind() == TaskKind::Job {
+                let (ending, total_use) = measure(self.group(), wait).await;
+                ending.map(|ending| Ending { total_use, ..ending })
+            } else {
+                wait.await
+            };
             secret_files::remove(&self).await;
             Ok(ending?.without_success_in_shutdown(&self.instructions, is_shutting_down()).await)
         });

@@ -115,6 +115,12 @@ pub struct Program {
     /// True if the program belongs to a team, and must not gain privileges.
     #[serde(default)]
     pub(crate) is_of_team: bool,
+    /// The directory in which the program starts, in place of `directory`.
+    #[serde(default)]
+    pub(crate) workdir: Option<PathBuf>,
+    /// The file to which the program appends its output and its errors. It may be relative to the directory.
+    #[serde(default)]
+    pub(crate) output: Option<PathBuf>,
 }
 
 /// The standard input of a program. With one, the program gets its own session.
@@ -162,6 +168,8 @@ impl Program {
             limits: Vec::new(),
             open_files: settings.open_files,
             is_of_team: team::is_marked(command),
+            workdir: None,
+            output: None,
         }
     }
 
@@ -375,7 +383,26 @@ fn prepare(starter: &mut UnixStream) -> io::Result<(String, Command)> {
         command.arg0(name).args(arguments);
     }
     command.env_clear().envs(program.variables);
+
+    // The task has chosen these paths, so they come last, when this process has only the task's rights.
+    if let Some(workdir) = &program.workdir {
+        let failed = |error| about(&format!("cannot enter {}", workdir.display()), &error);
+        env::set_current_dir(workdir).map_err(failed)?;
+        command.env("PWD", workdir);
+    }
+    if let Some(output) = &program.output {
+        redirect_output(&mut command, output)
+            .map_err(|error| about(&format!("cannot write to {}", output.display()), &error))?;
+    }
     Ok((program.path, command))
+}
+
+/// Appends, so that neither a retry nor another task destroys earlier output.
+fn redirect_output(command: &mut Command, path: &Path) -> io::Result<()> {
+    let file = fs::OpenOptions::new().append(true).create(true).open(path)?;
+    writeln!(io::stderr(), "The output is in {}", std::path::absolute(path)?.display())?;
+    command.stdout(file.try_clone()?).stderr(file);
+    Ok(())
 }
 
 /// Moves this process into its control group and its own session, and records its identity, as far as the

@@ -6,9 +6,15 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::resource::{UsageWho, getrusage};
+use nix::sys::time::TimeValLike;
 use rustix::param::{clock_ticks_per_second, page_size};
 
 use super::process::{Stat, processes};
+use crate::cgroup::Cgroup;
+
+/// Time between two samples of a task's control group.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Resource usage of all processes of one executor.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -28,6 +34,48 @@ pub struct Usage {
     pub processes: u32,
     /// Number of threads in these processes.
     pub threads: u32,
+}
+
+/// The use of a task during its whole life.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TotalUse {
+    /// CPU time in user and kernel mode.
+    pub cpu_time: Duration,
+    /// The highest use of memory.
+    pub peak_memory_bytes: u64,
+}
+
+impl TotalUse {
+    fn raise(&mut self, cpu_time: Duration, memory_bytes: u64) {
+        self.cpu_time = self.cpu_time.max(cpu_time);
+        self.peak_memory_bytes = self.peak_memory_bytes.max(memory_bytes);
+    }
+}
+
+/// Measures the only task of this process until it ends.
+///
+/// Both sources can only be too low. Samples of the control group miss the last second and short peaks. The
+/// kernel's account of the children misses Docker containers, and has only the memory of the largest process.
+pub(crate) async fn measure<T>(group: Option<Cgroup>, end: impl Future<Output = T>) -> (T, TotalUse) {
+    let mut total = TotalUse::default();
+    let mut end = std::pin::pin!(end);
+    let result = loop {
+        if let Ok(result) = tokio::time::timeout(SAMPLE_INTERVAL, &mut end).await {
+            break result;
+        }
+        if let Some(sample) = group.as_ref().and_then(Cgroup::usage) {
+            total.raise(sample.user + sample.system, sample.working_set_bytes);
+        }
+    };
+
+    if let Ok(children) = getrusage(UsageWho::RUSAGE_CHILDREN) {
+        let microseconds = (children.user_time() + children.system_time()).num_microseconds();
+        total.raise(
+            Duration::from_micros(microseconds.unsigned_abs()),
+            children.max_rss().unsigned_abs() << 10,
+        );
+    }
+    (result, total)
 }
 
 /// A snapshot of all processes on the machine. One snapshot serves the usage of any number of executors.

@@ -245,12 +245,12 @@ impl Task {
         };
 
         let reason = reason.map(|reason| reason as i32);
-        let data = self.data(state, end_cause(&ending));
+        let data = self.data(state, Some(&ending));
         TaskStatus { reason, limitation, data, ..self.status(state, Some(message)) }
     }
 
     /// The `data` of an update, which only the scheduler of the task reads.
-    fn data(&self, state: TaskState, end_cause: EndCause) -> Option<Bytes> {
+    fn data(&self, state: TaskState, ending: Option<&std::io::Result<Ending>>) -> Option<Bytes> {
         if !self.instructions.is_instance() {
             return if state == TaskState::TaskRunning { self.running.details.clone() } else { None };
         }
@@ -260,13 +260,16 @@ impl Task {
             Some(CheckSource::Ports(_)) => ChosenCheck::Ports,
             Some(CheckSource::Task | CheckSource::Nothing) | None => ChosenCheck::Unspecified,
         };
+        let total_use = ending.and_then(|ending| ending.as_ref().ok()).copied().unwrap_or_default().total_use;
         let report = InstanceReport {
             image_digest: self.running.image_digest.clone(),
             pull_failure: self.running.pull_failure.clone(),
             anonymous_volumes: self.running.anonymous_volumes.clone(),
             engine_remaps_users: self.running.user_namespace.is_some(),
             check: check as i32,
-            end_cause: end_cause as i32,
+            end_cause: ending.map_or(EndCause::Unspecified, end_cause) as i32,
+            cpu_time_ms: total_use.cpu_time.as_millis() as u64,
+            peak_memory_bytes: total_use.peak_memory_bytes,
         };
         Some(report.into_data())
     }
@@ -280,7 +283,7 @@ impl Task {
             message,
             uuid: Some(Bytes::copy_from_slice(uuid::Uuid::new_v4().as_bytes())),
             container_status: self.container_status(),
-            data: self.data(state, EndCause::Unspecified),
+            data: self.data(state, None),
             // In the last updates, only a failed health check that has ended the task counts.
             healthy: if is_running || self.health_failure.is_some() { self.healthy } else { None },
             check_status: match &self.info.check {

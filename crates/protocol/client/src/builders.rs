@@ -1,8 +1,8 @@
 //! Helpers that build common messages. The message types themselves are in [`crate::v1`].
 
 use crate::v1::{
-    AgentId, CommandInfo, ContainerInfo, Environment, ExecutorInfo, FrameworkInfo, Image, Resource, TaskId,
-    TaskInfo, TaskState, container_info, environment, framework_info, image, resource, value,
+    AgentId, CommandInfo, ContainerInfo, Environment, ExecutorInfo, FrameworkInfo, Image, Resource, Secret,
+    TaskId, TaskInfo, TaskState, container_info, environment, framework_info, image, resource, secret, value,
 };
 
 /// Name of the user of this process.
@@ -258,15 +258,30 @@ impl TaskBuilder {
 
     /// Sets an environment variable of the command to the value of a stored secret. Has no effect on tasks
     /// without a command.
-    pub fn secret(mut self, name: &str, secret: &str) -> Self {
+    pub fn secret(self, name: &str, secret: &str) -> Self {
+        let reference = Some(secret::Reference { name: secret.to_owned(), key: None });
+        self.secret_variable(
+            name,
+            Secret { r#type: Some(secret::Type::Reference as i32), reference, value: None },
+        )
+    }
+
+    /// Like [`Self::variable`], but the masters store the value encrypted, and show it to nobody.
+    pub fn hidden_variable(self, name: &str, value: &str) -> Self {
+        let value = Some(secret::Value { data: value.to_owned().into() });
+        self.secret_variable(
+            name,
+            Secret { r#type: Some(secret::Type::Value as i32), reference: None, value },
+        )
+    }
+
+    fn secret_variable(mut self, name: &str, secret: Secret) -> Self {
         if let Some(command) = &mut self.task.command {
-            let reference = Some(crate::v1::secret::Reference { name: secret.to_owned(), key: None });
-            let kind = Some(crate::v1::secret::Type::Reference as i32);
             command.environment.get_or_insert_default().variables.push(environment::Variable {
                 name: name.to_owned(),
                 r#type: Some(environment::variable::Type::Secret as i32),
                 value: None,
-                secret: Some(crate::v1::Secret { r#type: kind, reference, value: None }),
+                secret: Some(secret),
             });
         }
         self
@@ -276,6 +291,12 @@ impl TaskBuilder {
     pub fn on(mut self, agent: &AgentId) -> TaskInfo {
         self.task.agent_id = agent.clone();
         self.task
+    }
+}
+
+impl From<TaskInfo> for TaskBuilder {
+    fn from(task: TaskInfo) -> Self {
+        Self { task }
     }
 }
 

@@ -147,6 +147,17 @@ pub enum OperatorError {
         /// The failure.
         what: &'static str,
     },
+    /// A change of a stack was repeated for a minute, and got no answer.
+    #[error(
+        "the change of {stack} got no answer, but may be stored; `mesarch stack status {stack}` shows that"
+    )]
+    StackChangeUnknown {
+        /// The name of the stack, or of the job of `mesarch run`.
+        stack: String,
+        /// The failure of the last attempt.
+        #[source]
+        last: Box<OperatorError>,
+    },
     /// A change was sent, and got no answer.
     #[error("the leader {address} {what}; the change may have been made")]
     OutcomeUnknown {
@@ -242,7 +253,9 @@ impl OperatorError {
                 ..
             } => Retry::FindLeader,
             OperatorError::Refused { code: ErrorCode::Busy | ErrorCode::Unavailable, .. } => Retry::SameNode,
-            OperatorError::Refused { .. } | OperatorError::OutcomeUnknown { .. } => Retry::Never,
+            OperatorError::Refused { .. }
+            | OperatorError::OutcomeUnknown { .. }
+            | OperatorError::StackChangeUnknown { .. } => Retry::Never,
             OperatorError::Status { status: 429 | 503, .. } => Retry::SameNode,
             OperatorError::Status { .. } | OperatorError::Malformed { .. } => Retry::Never,
         }

@@ -5,12 +5,14 @@
 
 use std::collections::BTreeMap;
 
+use mesarch_mesos_api::job;
 use mesarch_proto::mesos::v1::container_info::DockerInfo;
 use mesarch_proto::mesos::v1::environment::{Variable, variable};
 use mesarch_proto::mesos::v1::{
     CommandInfo, DurationInfo, Environment, KillPolicy, Parameter, Secret, TaskInfo, command_info,
 };
 use mesarch_proto::stack::{Job, Service, Update, job::Overlap};
+use mesarch_types::expand_output;
 
 use crate::container::{self, Runtime};
 use crate::dependencies::{self, Relations};
@@ -23,7 +25,7 @@ use crate::table::{self, HARMLESS};
 use crate::volumes::{self, Declarations, inline_secret, stored_secret};
 use crate::{network, ports};
 
-pub(crate) const STOP_GRACE_PERIOD_MS: u64 = 10_000;
+pub(crate) const STOP_GRACE_PERIOD_MS: u64 = job::GRACE_PERIOD.as_millis() as u64;
 /// Maximum time for which an agent's Docker Engine waits for a container when the engine itself stops.
 const ENGINE_STOP_SECONDS_MAX: u64 = 80;
 const START_WITHIN_DAYS_MAX: u64 = 7;
@@ -49,6 +51,9 @@ pub(crate) struct Draft {
     pub(crate) job: Job,
     grace_period_ms: Option<u64>,
     urls: Vec<String>,
+    /// The directory and the output file of a plain command.
+    workdir: Option<String>,
+    output: Option<String>,
 }
 
 impl Draft {
@@ -161,7 +166,7 @@ pub(crate) const SERVICE: &[Row] = &[
     Row::text("uts", |field, draft| draft.pass(field, "uts", container::namespace(field))),
     Row::elsewhere("volumes"),
     Row::refused("volumes_from", "name the same volumes in `volumes` of both services"),
-    Row::text("working_dir", |field, draft| draft.pass(field, "workdir", field.text())),
+    Row::text("working_dir", working_dir),
     Row::section("deploy", deploy::DEPLOY),
 ];
 
@@ -179,6 +184,7 @@ const EXTENSION: &[Row] = &[
     Row::read("max_concurrent", |field, draft| {
         draft.job.max_concurrent = field.number(1..=deploy::REPLICAS_MAX);
     }),
+    Row::text("output", output),
     Row::read("overlap", |field, draft| draft.job.set_overlap(field.choice(OVERLAPS).unwrap_or_default())),
     Row::read("replace_after", |field, draft| draft.service.replace_after_ms = field.duration_or_never_ms()),
     Row::read("replace_unhealthy_after", |field, draft| {
@@ -200,6 +206,26 @@ const EXTENSION: &[Row] = &[
     Row::read("time_zone", |field, draft| draft.job.time_zone = field.text().unwrap_or_default()),
     Row::read("timeout", |field, draft| draft.job.timeout_ms = field.positive_duration_ms()),
 ];
+
+fn working_dir(field: &Field, draft: &mut Draft) {
+    if draft.runtime == Runtime::Docker {
+        return draft.pass(field, "workdir", field.text());
+    }
+
+    draft.workdir = field.text();
+    if draft.workdir.as_ref().is_some_and(|path| !path.starts_with('/')) {
+        field.error("must be an absolute path on the agents");
+    }
+}
+
+fn output(field: &Field, draft: &mut Draft) {
+    draft.output = field.text();
+    if draft.runtime == Runtime::Docker {
+        field.error("a container does not see the agent's files; redirect the output in its `command`");
+    } else if let Some(Err(error)) = draft.output.as_ref().map(|pattern| expand_output(pattern, "", "")) {
+        field.error(error);
+    }
+}
 
 /// Applies the rules that concern several fields, and builds the task.
 pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Declarations) -> Service {
@@ -241,6 +267,12 @@ pub(crate) fn finish(mut fields: Mapping, mut draft: Draft, declarations: &Decla
         ..TaskInfo::default()
     };
     resources::finish(&field, draft.resources, &mut task);
+    if let Some(directory) = draft.workdir {
+        job::set_workdir(&mut task, directory);
+    }
+    if let Some(pattern) = draft.output {
+        job::set_output(&mut task, pattern);
+    }
 
     Service {
         task: Some(task),

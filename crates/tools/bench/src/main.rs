@@ -37,6 +37,7 @@ mod security;
 mod sharing;
 mod sim_agent;
 mod stacks;
+mod submit;
 mod zone_loss;
 
 use std::process::ExitCode;
@@ -92,6 +93,8 @@ enum Bench {
     Read(read::Args),
     /// Measures how long a framework takes to reconcile all its tasks.
     Reconcile(reconcile::Args),
+    /// Measures the leader's CPU time for each `mesarch run --detach`, while the queue grows.
+    Submit(submit::Args),
     /// Measures `status`, `describe` and completion in a full cluster, and the load of `--watch`.
     Commands(commands::Args),
     /// Measures scheduler calls per second, and the leader's CPU time per call.
@@ -159,6 +162,7 @@ impl Bench {
             Self::Idle(args) => idle::run(args, logs).await,
             Self::Read(args) => read::run(args, logs).await,
             Self::Reconcile(args) => reconcile::run(args, logs).await,
+            Self::Submit(args) => submit::run(args, logs).await,
             Self::Commands(args) => commands::run(args, logs).await,
             Self::Calls(args) => calls::run(args, logs).await,
             Self::Agent(args) => agent::run(args, logs).await,

@@ -39,7 +39,7 @@ const AGENTS_AT_ONCE: usize = 64;
 /// Number of completed tasks that masters keep per framework.
 const COMPLETED_PER_FRAMEWORK: usize = 1000;
 /// Resources of each agent and of each task.
-const AGENT_CPUS: f64 = 64.0;
+pub(crate) const AGENT_CPUS: f64 = 64.0;
 const AGENT_MEM_MB: f64 = 262_144.0;
 const TASK_CPUS: f64 = 0.001;
 const TASK_MEM_MB: f64 = 1.0;

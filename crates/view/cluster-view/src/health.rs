@@ -90,7 +90,8 @@ impl OfferOrder {
     /// Indexes the allocator's queue.
     pub fn new(queue: impl IntoIterator<Item = QueuedClient>) -> Self {
         let mut waits = BTreeMap::<_, Vec<_>>::new();
-        for (rank, QueuedClient { framework, role, since, is_starving }) in queue.into_iter().enumerate() {
+        for (rank, QueuedClient { framework, role, since, is_starving, .. }) in queue.into_iter().enumerate()
+        {
             let wait = RankedWait { role: role.to_string(), rank, since_ms: since.0, is_starving };
             waits.entry(framework.to_string()).or_default().push(wait);
         }
@@ -112,7 +113,23 @@ pub struct AgentHealth {
     /// True while the leader lacks disk space or memory. It then offers no agent, and pauses all stacks.
     #[serde(rename = "is_leader_full")]
     pub leader_has_shortage: bool,
+    /// The cluster time at which the holds of a framework are expected to end, in milliseconds, by id.
+    #[serde(default)]
+    pub expected_starts: BTreeMap<String, u64>,
 }
+
+impl AgentHealth {
+    /// Returns the [`Self::expected_starts`] of a queue.
+    pub fn expected_starts_of(queue: &[QueuedClient]) -> BTreeMap<String, u64> {
+        let holders = queue.iter().filter_map(|client| Some((&client.framework, client.expected_start?)));
+        holders
+            .map(|(id, start)| (id.to_string(), start.0.next_multiple_of(EXPECTED_START_STEP_MS)))
+            .collect()
+    }
+}
+
+/// Precision of an expected start, in milliseconds. Each change makes the cached views outdated.
+const EXPECTED_START_STEP_MS: u64 = 10_000;
 
 /// A master.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

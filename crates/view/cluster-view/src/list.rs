@@ -207,7 +207,7 @@ impl View {
 
     fn list_stacks(&self, request: &ListRequest, objects: &mut Objects) -> Result<(), QueryError> {
         let states = states::<StackState>(request)?;
-        let matching = self.stacks().iter().filter(|row| {
+        let matching = self.stacks().filter(|row| {
             (states.is_empty() || states.contains(&row.state)) && row.stack.name.contains(&request.search)
         });
         let hides_ended = states.is_empty() && !request.all;

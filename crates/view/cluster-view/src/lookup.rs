@@ -104,7 +104,7 @@ impl View {
             }
             Kind::Framework => closest(name, self.frameworks.iter().map(|row| &*row.framework.spec.name)),
             Kind::Task => closest(name, self.tasks.iter().map(TaskRow::name)),
-            Kind::Stack => closest(name, self.stacks().iter().map(|row| &*row.stack.name)),
+            Kind::Stack => closest(name, self.state.stacks().map(|stack| &*stack.name)),
             Kind::Role => closest(name, roles.keys().map(String::as_str)),
             Kind::Unspecified | Kind::Master | Kind::Offer => None,
         };
@@ -248,7 +248,7 @@ impl View {
     /// Returns the services that a text means, as `STACK_SERVICE`.
     fn services_named(&self, text: &str) -> BTreeSet<String> {
         let mut services = BTreeSet::new();
-        for row in self.stacks().iter().filter(|row| !row.stack.is_detached_run) {
+        for row in self.stacks().filter(|row| !row.stack.is_detached_run) {
             let stack = &*row.stack.name;
             let without_stack = text.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
             let names = row.services.iter().map(|service| &*service.name);
@@ -349,7 +349,7 @@ impl View {
             Kind::Stack => {
                 let row = self.find_stack(name)?;
                 objects.stacks.push(self.stack_details(row));
-                objects.problems = self.stack_problems(std::slice::from_ref(row));
+                objects.problems = self.stack_problems(&[row]);
                 // The slots cannot record that the leader has no disk space.
                 let leader = health.members.iter().find(|member| Some(member.node) == health.leader);
                 objects.problems.extend(leader.and_then(|leader| crate::problems::of_master(health, leader)));

@@ -18,7 +18,7 @@ use mesarch_state::{
     Published, State, Viewer,
     model::{
         Agent, Attachment, COMPLETED_TASKS_MAX, Connection, DrainState, Framework, Task,
-        stack::PRINCIPAL_PREFIX,
+        stack::{PRINCIPAL_PREFIX, Stack},
     },
 };
 use mesarch_types::{
@@ -50,6 +50,8 @@ pub struct View {
     /// See [`AgentHealth::leader_has_shortage`].
     pub(crate) leader_has_shortage: bool,
     pub(crate) conditions: ConditionsByAgent,
+    /// See [`AgentHealth::expected_starts`].
+    pub(crate) expected_starts: BTreeMap<String, u64>,
     /// The state before ACL filtering, if the user may know the load of all agents.
     pub(crate) state_with_load: Option<State>,
     prefix: String,
@@ -69,7 +71,8 @@ pub struct View {
     pub agent_counts: BTreeMap<AgentState, usize>,
     totals: OnceLock<Totals>,
     pub(crate) without_spare_room: OnceLock<Vec<(String, Shortage)>>,
-    pub(crate) stacks: OnceLock<Vec<StackRow>>,
+    /// The stacks by name, each with its row.
+    pub(crate) stacks: Vec<(Arc<Stack>, OnceLock<StackRow>)>,
     pub(crate) cached_row_problems: OnceLock<Vec<Problem>>,
     pub(crate) volumes_by_agent: OnceLock<BTreeMap<AgentId, Vec<VolumeId>>>,
     consumption: OnceLock<BTreeMap<Role, Quantities>>,
@@ -325,6 +328,7 @@ impl View {
             permissions: permissions.clone(),
             leader_has_shortage: agent_health.leader_has_shortage,
             conditions: agent_health.conditions.clone(),
+            expected_starts: agent_health.expected_starts.clone(),
             state_with_load: None,
             agents: Vec::new(),
             agent_positions: HashMap::default(),
@@ -336,7 +340,7 @@ impl View {
             agent_counts: BTreeMap::new(),
             totals: OnceLock::new(),
             without_spare_room: OnceLock::new(),
-            stacks: OnceLock::new(),
+            stacks: state.stacks().map(|stack| (stack.clone(), OnceLock::new())).collect(),
             cached_row_problems: OnceLock::new(),
             volumes_by_agent: OnceLock::new(),
             consumption: OnceLock::new(),

@@ -148,7 +148,7 @@ impl PageContext {
             Section::Frameworks => {
                 self.view.frameworks.iter().filter(|row| row.problem(&self.masters).is_some()).count()
             }
-            Section::Stacks => self.view.stacks().iter().filter(|row| row.has_problems()).count(),
+            Section::Stacks => self.view.stacks().filter(|row| row.has_problems()).count(),
             Section::Masters => self.masters.unhealthy().count(),
             _ => 0,
         }

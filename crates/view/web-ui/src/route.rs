@@ -19,6 +19,8 @@ pub enum Route {
     Framework(String),
     /// The page of the stack with this name.
     Stack(String),
+    /// The page of a stack's job. That of a job of `mesarch run` is the page of its stack.
+    Job(String, String),
     /// The revision of a stack with this number, and its differences.
     Revision(String, u32),
     /// The output of the instances of a stack's service.
@@ -60,6 +62,7 @@ pub enum Section {
     Overview,
     Agents,
     Stacks,
+    Jobs,
     Frameworks,
     Tasks,
     Queue,
@@ -81,10 +84,11 @@ pub struct TaskAddress {
 
 impl Section {
     /// All sections, in the order of the navigation.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::Overview,
         Self::Agents,
         Self::Stacks,
+        Self::Jobs,
         Self::Frameworks,
         Self::Tasks,
         Self::Queue,
@@ -111,6 +115,7 @@ impl Section {
             Self::Overview => ("/", "Overview"),
             Self::Agents => ("/ui/agents", "Agents"),
             Self::Stacks => ("/ui/stacks", "Stacks"),
+            Self::Jobs => ("/ui/jobs", "Jobs"),
             Self::Frameworks => ("/ui/frameworks", "Frameworks"),
             Self::Tasks => ("/ui/tasks", "Tasks"),
             Self::Queue => ("/ui/queue", "Queue"),
@@ -125,7 +130,7 @@ impl Section {
     /// Returns the path of an object of this section.
     pub(crate) fn object_path(self, name: &str) -> String {
         let segments = match (self, name.split_once('/')) {
-            (Self::Tasks | Self::Stacks, Some((owner, part))) => {
+            (Self::Tasks | Self::Stacks | Self::Jobs, Some((owner, part))) => {
                 format!("{}/{}", encode(owner), encode(part))
             }
             // Proxies decode `%2F`, and no role contains a space.
@@ -209,7 +214,8 @@ impl Route {
             ["ui", "leader", "explanation", id] => Self::Explanation(id.to_owned()),
             ["ui", "leader", "plan"] => Self::Plan,
             ["ui", "agents", id] => Self::Agent(id.to_owned()),
-            ["ui", "stacks", name] => Self::Stack(name.to_owned()),
+            ["ui", "stacks" | "jobs", name] => Self::Stack(name.to_owned()),
+            ["ui", "jobs", stack, job] => Self::Job(stack.to_owned(), job.to_owned()),
             ["ui", "stacks", name, "usage"] => Self::StackUsage(name.to_owned()),
             ["ui", "stacks", name, service, "output"] => {
                 Self::ServiceOutput(name.to_owned(), service.to_owned())
@@ -221,7 +227,7 @@ impl Route {
             ["ui", "tasks", framework, task] => Self::Task(address(framework, task)),
             ["ui", "tasks", framework, task, "log"] => Self::File(address(framework, task)),
             ["ui", "tasks", framework, task, "usage"] => Self::Usage(address(framework, task)),
-            ["ui", name @ ("tasks" | "stacks"), owner, part, verb] => {
+            ["ui", name @ ("tasks" | "stacks" | "jobs"), owner, part, verb] => {
                 action(name, &format!("{owner}/{part}"), verb).map_or(Self::Unknown, Self::Action)
             }
             ["ui", name] if name.contains('.') => Self::Asset(name.to_owned()),

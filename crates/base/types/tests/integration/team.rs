@@ -13,7 +13,7 @@ fn rights(teams: &[&str]) -> Rights {
         may_use_agent_network: false,
         may_borrow: false,
     };
-    Rights { teams: teams.iter().map(team).collect(), read_access: None }
+    Rights { teams: teams.iter().map(team).collect(), read_access: None, unix_user: None }
 }
 
 fn member_of(teams: &[&str]) -> Permissions {
@@ -166,7 +166,7 @@ fn only_a_further_team_extends_permissions() {
     assert!(!member_of(&["blog"]).extends(&member));
     assert!(!member.clone().only_diagnosis().extends(&member));
     let without_team = |permissive, read_access| {
-        let rights = Rights { teams: Vec::new(), read_access };
+        let rights = Rights { teams: Vec::new(), read_access, unix_user: None };
         Acls { permissive, lists: Default::default() }.permissions_with(None, rights)
     };
     assert!(!without_team(false, None).extends(&without_team(true, None)));

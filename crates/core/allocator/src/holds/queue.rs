@@ -19,6 +19,8 @@ pub struct QueuedClient {
     pub since: Millis,
     /// True if it holds nothing in this role, and has got no offer for ten ticks.
     pub is_starving: bool,
+    /// The cluster time at which its holds are expected to have room; `None` if it has none.
+    pub expected_start: Option<Millis>,
 }
 
 /// Returns the size for which a framework with these minimum offers waits.
@@ -49,10 +51,18 @@ impl Allocator {
         for client in first.into_iter().chain(others) {
             let (framework, role) = self.names_of(client);
             let claims = self.holds.claims.range(ClaimKey::range_of(client));
+            let holds = claims.clone().filter(|(_, claim)| claim.hold.is_some());
+            let expected_start = holds.map(|(_, claim)| claim.expected_start).max();
             let since = claims.map(|(_, claim)| claim.since).min();
             let since =
                 since.unwrap_or_else(|| self.config.tick(self.clients.get(client).unserved_since.min(round)));
-            queue.push(QueuedClient { framework, role, since, is_starving: self.is_starving(client, round) });
+            queue.push(QueuedClient {
+                framework,
+                role,
+                since,
+                is_starving: self.is_starving(client, round),
+                expected_start,
+            });
         }
         queue
     }

@@ -14,7 +14,9 @@ use mesarch_state::model::{
     Agent,
     stack::{Instance, Location, Place, ServiceSpec, StopReason, VolumeUse, WaitReason},
 };
-use mesarch_types::{AgentId, Attribute, AttributeValue, Constraint, Millis, WallMillis, data::VolumeId};
+use mesarch_types::{
+    AgentId, Attribute, AttributeValue, Constraint, Millis, PatternCache, WallMillis, data::VolumeId,
+};
 
 use crate::{
     agents::{conditions, resources::could_fit},
@@ -176,6 +178,10 @@ pub(crate) fn matches(view: &ServiceView<'_>, agent: &Agent, spec: &ServiceSpec)
 }
 
 pub(crate) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Constraint]) -> bool {
+    all_hold(constraints, agent, &mut view.context.patterns.borrow_mut())
+}
+
+pub(crate) fn all_hold(constraints: &[Constraint], agent: &Agent, patterns: &mut PatternCache) -> bool {
     if constraints.is_empty() {
         return true;
     }
@@ -194,7 +200,6 @@ pub(crate) fn satisfies(view: &ServiceView<'_>, agent: &Agent, constraints: &[Co
     let mut agent = agent.view();
     agent.attributes = of_swarm.into_iter().chain(agent.attributes.iter().map(as_text)).collect();
 
-    let patterns = &mut view.context.patterns.borrow_mut();
     constraints.iter().all(|constraint| constraint.holds(&agent, patterns))
 }
 

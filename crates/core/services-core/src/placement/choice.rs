@@ -26,7 +26,7 @@ use crate::{
         score,
         supply::Supply,
     },
-    queue,
+    queue, retries,
     spread::Spread,
     task,
     template::checked_exposed_ports,
@@ -213,6 +213,9 @@ pub(super) fn candidates<'a>(
     } else {
         eligible()?
     };
+
+    let avoided = retries::avoided_agents(view, target);
+    let agents = filter::narrow(agents, WaitReason::Resources, |agent| !avoided.contains(&agent.id))?;
 
     // An instance that leaves because of a drawback stays until it has a better place.
     let must_leave = request.defect.is_some_and(StopReason::is_drawback);

@@ -237,10 +237,11 @@ impl<'a> Group<'a> {
     }
 }
 
-/// Returns true if a slot has no place, agent or data of its own.
+/// Returns true if a slot has no place, agent or data of its own, and is no retry that avoids agents.
 pub(super) fn is_interchangeable(view: &ServiceView<'_>, target: Target<'_>) -> bool {
     target.slot.place.is_none()
         && target.slot.agent.is_none()
+        && (target.spec.job.is_none() || target.slot.tried_agents().is_empty())
         && !data::slot_needs_anonymous_volumes(view, target)
         && data::refusal(view, target).is_none()
 }

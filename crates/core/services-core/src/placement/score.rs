@@ -19,7 +19,7 @@ struct Score {
     /// True for the agent of a slot that should leave it, and for all other agents of a slot that should
     /// stay.
     is_avoided: bool,
-    /// The position among the agents that could not start the program. All others come first, because perhaps
+    /// The position among the agents that the slot has tried in vain. All others come first, because perhaps
     /// only one agent has a host path or a device.
     tried: Option<usize>,
     /// After a failed start, a job prefers the agent of its last instance, because the registry may be down.
@@ -46,7 +46,7 @@ struct Score {
 
 /// Returns true if the cause of a slot's failures may be its agent, or another program on one of its ports.
 pub(super) fn should_move(slot: &Slot) -> bool {
-    has_failed_to_start(slot) || slot.failures >= FAILURES_IN_PLACE
+    has_failed_to_start(slot) || !slot.tried_agents().is_empty() || slot.failures >= FAILURES_IN_PLACE
 }
 
 fn has_failed_to_start(slot: &Slot) -> bool {

@@ -268,6 +268,12 @@ fn describe(state: &State, command: &Command) -> Description {
 }
 
 fn describe_stack(state: &State, c: &ChangeStack) -> Description {
+    if matches!(c.change, StackChange::Create { is_detached_run: true, .. })
+        && state.level() >= crate::LEVEL_2
+    {
+        return Description::new("submit_job", &c.stack, "");
+    }
+
     let Some(stack) = state.stack(&c.stack) else { return Description::new("deploy_stack", &c.stack, NONE) };
     let condition = if stack.is_removing {
         ", removing"
@@ -420,6 +426,10 @@ fn describe_security(security: &Security, change: &SecurityChange) -> Descriptio
         SecurityChange::RemoveTeam(name) => Description::new("remove_team", name, team(name)),
         SecurityChange::SetMember { user: name, is_member, .. } => {
             Description::new(if *is_member { "join_team" } else { "leave_team" }, name, user(name))
+        }
+        SecurityChange::SetUnixUser(name, _) => {
+            let account = security.unix_users.get(name).map_or(NONE, String::as_str);
+            Description::new("set_unix_user", name, account)
         }
         SecurityChange::RevokeAgentKey(key) => {
             let key = security.agent_keys.get(key);

@@ -124,9 +124,11 @@ impl ApplyContext<'_> {
             SecurityChange::SetMember { team, user, is_member } => {
                 security.set_member(team, &user, is_member)?
             }
+            SecurityChange::SetUnixUser(name, account) => security.set_unix_user(name, account)?,
             SecurityChange::RevokeAgentKey(key) => self.revoke_unused_key(security, &key)?,
             SecurityChange::RemoveUser(name) => {
                 remember(&mut security.removed_users, Arc::from(name.as_str()));
+                security.unix_users.remove(&name);
                 let user = security.users.remove(&name).ok_or(SecurityError::Unknown("user", name))?;
                 // Administrators who sign in through a provider do not count, because it may be down.
                 let is_local_admin = |user: &Arc<User>| user.is_admin && user.sign_in.is_none();
@@ -336,6 +338,32 @@ impl Security {
         self.check_teams(&self.users[name])
     }
 
+    fn set_unix_user(&mut self, name: String, account: Option<String>) -> Result<(), SecurityError> {
+        let Some(account) = account else {
+            if self.unix_users.remove(&name).is_none() {
+                self.user_mut(&name)?;
+            }
+            return Ok(());
+        };
+
+        if self.user_mut(&name)?.teams.is_empty() {
+            return Err(SecurityError::NoMember(name));
+        }
+        if let Some(team) = self.teams.values().find(|team| team.unix_user == account) {
+            return Err(SecurityError::UnixUserTaken(team.name.clone()));
+        }
+        if let Some(other) = self.owner_of_account(&account).filter(|other| **other != name) {
+            return Err(SecurityError::UnixUserOfUser(other.clone()));
+        }
+
+        self.unix_users.insert(name, account);
+        check_count("users with a Unix user", self.unix_users.len(), USERS_MAX)
+    }
+
+    fn owner_of_account(&self, account: &str) -> Option<&String> {
+        self.unix_users.iter().find(|(_, own)| *own == account).map(|(name, _)| name)
+    }
+
     fn add_team(&mut self, name: String, unix_user: Option<String>) -> Result<(), SecurityError> {
         if let Some(known) = self.teams.get(&name) {
             let is_same = unix_user.is_none_or(|user| user == known.unix_user);
@@ -352,6 +380,9 @@ impl Security {
             .unwrap_or_default();
         if let Some(other) = self.teams.values().find(|other| other.unix_user == unix_user) {
             return Err(SecurityError::UnixUserTaken(other.name.clone()));
+        }
+        if let Some(user) = self.owner_of_account(&unix_user) {
+            return Err(SecurityError::UnixUserOfUser(user.clone()));
         }
 
         self.teams.insert(

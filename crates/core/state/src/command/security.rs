@@ -209,6 +209,9 @@ pub enum SecurityChange {
     /// Allows a team to use preemptible roles, or forbids it and preempts the work in these roles.
     #[n(30)]
     SetBorrowing(#[n(0)] String, #[n(1)] bool),
+    /// Gives the user with this name an account on the agents, or takes it away. Needs feature level 2.
+    #[n(31)]
+    SetUnixUser(#[n(0)] String, #[n(1)] Option<String>),
 }
 
 /// See [`Command::Audited`].

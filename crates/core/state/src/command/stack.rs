@@ -147,6 +147,15 @@ impl StackChange {
         )
     }
 
+    /// Returns true if masters of feature level 1 would misread the change.
+    pub fn needs_level_2(&self) -> bool {
+        match self {
+            Self::Create { revision, .. } => !revision.after.is_empty(),
+            Self::RunJob(request) => request.memory.is_some(),
+            _ => false,
+        }
+    }
+
     /// The definition that the change adds.
     pub fn revision(&self) -> Option<&Revision> {
         match self {

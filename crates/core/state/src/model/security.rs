@@ -92,6 +92,10 @@ pub struct Security {
     /// The highest number that a rule of an issuer has had.
     #[cbor(n(11), default, skip_if = "cbor::is_default")]
     pub last_rule: u64,
+    /// The accounts of users on the agents, by the name of the user. The user of an issuer keeps its account
+    /// between two sign-ins.
+    #[cbor(n(12), default, skip_if = "cbor::is_default")]
+    pub unix_users: std::collections::BTreeMap<String, String>,
     /// Keys of the agents that have joined. Each is a separate record of a snapshot.
     #[cbor(skip)]
     pub agent_keys: OrdMap<KeyFingerprint, AgentKey>,
@@ -342,14 +346,19 @@ pub enum Revocation {
 
 impl Security {
     /// Returns what a user may do without an ACL rule.
-    pub fn rights_of(&self, user: &User) -> Rights {
+    pub fn rights_of(&self, name: &str, user: &User) -> Rights {
         let teams = user.teams.iter().filter_map(|name| self.teams.get(name)).map(|team| Team::clone(team));
-        Rights { teams: teams.collect(), read_access: user.read_access }
+        // Only a member runs anything.
+        let unix_user = self.unix_users.get(name).filter(|_| !user.teams.is_empty()).cloned();
+        Rights { teams: teams.collect(), read_access: user.read_access, unix_user }
     }
 
     /// Returns the permissions of a user who is not an administrator.
     pub fn permissions_of(&self, name: &str, user: &User) -> Permissions {
-        self.acls.as_deref().unwrap_or(&Acls::default()).permissions_with(Some(name), self.rights_of(user))
+        self.acls
+            .as_deref()
+            .unwrap_or(&Acls::default())
+            .permissions_with(Some(name), self.rights_of(name, user))
     }
 
     /// Returns true if the principal is a user, but no administrator. Limits apply only to these. The user of

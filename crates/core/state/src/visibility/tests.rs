@@ -135,8 +135,10 @@ fn a_team_sees_its_role_whatever_the_unix_user() {
             may_borrow: false,
         }];
         content(
-            &Viewer(&Acls::default().permissions_with(None, Rights { teams, read_access: None }))
-                .restrict(&state),
+            &Viewer(
+                &Acls::default().permissions_with(None, Rights { teams, read_access: None, unix_user: None }),
+            )
+            .restrict(&state),
         )
         .join(" ")
     };
@@ -159,8 +161,10 @@ fn a_read_only_user_sees_no_variables() {
     spec.executor.as_mut().unwrap().info = executor.encode_to_vec().into();
     spec.info = TaskInfo { command, executor: Some(executor), ..TaskInfo::default() }.encode_to_vec().into();
     world.launch(&framework, &agent, &spec);
-    let permissions = Acls::default()
-        .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster) });
+    let permissions = Acls::default().permissions_with(
+        None,
+        Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster), unix_user: None },
+    );
     let viewer = Viewer(&permissions);
     assert!(
         viewer.sees_all() && !viewer.sees_all_details() && Viewer(&Permissions::all()).sees_all_details()

@@ -14,7 +14,7 @@ use mesarch_proto::security::RecordRequest;
 use mesarch_types::{
     Resource,
     acl::{Action, Permissions, effective_user},
-    team::{Team, team_user_id},
+    team::{Rights, team_user_id},
 };
 use prost::Message;
 
@@ -92,8 +92,8 @@ impl HandlerContext {
                 }
 
                 // Sandboxes last much longer than the agent remembers their runs.
-                let teams = self.caller.permissions.rights().teams.clone();
-                let find = move || Ok(user_id.ok().and_then(|id| team_with_id(teams, id)));
+                let rights = self.caller.permissions.rights().clone();
+                let find = move || Ok(user_id.ok().and_then(|id| owner_with_id(rights, id)));
                 owners.extend(self.blocking(find).await?);
             }
         }
@@ -150,11 +150,14 @@ impl HandlerContext {
     }
 }
 
-/// Returns the owner of a sandbox with this user id, if the id is that of a team. `teams` are the caller's.
-/// Blocking.
-fn team_with_id(teams: Vec<Team>, id: u32) -> Option<Owner> {
-    let has_id = |team: &Team| users::find(&team.unix_user).is_ok_and(|user| user.uid.as_raw() == id);
-    if let Some(team) = teams.into_iter().find(has_id) {
+/// Returns the owner of a sandbox with this user id, if the id is that of a team or of the caller. `rights`
+/// are the caller's. Blocking.
+fn owner_with_id(rights: Rights, id: u32) -> Option<Owner> {
+    let has_id = |name: &str| users::find(name).is_ok_and(|user| user.uid.as_raw() == id);
+    if let Some(user) = rights.unix_user.filter(|user| has_id(user)) {
+        return Some(Owner { user, roles: Vec::new() });
+    }
+    if let Some(team) = rights.teams.into_iter().find(|team| has_id(&team.unix_user)) {
         return Some(Owner { user: team.unix_user, roles: vec![team.name] });
     }
 

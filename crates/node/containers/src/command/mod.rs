@@ -1,10 +1,16 @@
 //! Runs tasks as plain commands, which see the files and the network of the machine.
 
-use std::{fs, io, path::Path, sync::Arc};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use async_trait::async_trait;
+use mesarch_mesos_api::job;
 use mesarch_proto::instructions::Instructions;
 use mesarch_proto::mesos::v1::{CommandInfo, ContainerInfo, TaskInfo};
+use mesarch_types::expand_output;
 
 use crate::{
     Container, ContainerKind, DigestSender, Exec, ExecError, ExecMode, Properties, Running, Signals, Started,
@@ -75,7 +81,10 @@ impl Runtime for CommandRuntime {
         let command = CommandInfo { uris: Vec::new(), ..container.task.command.clone().unwrap_or_default() };
         let mut process = TaskProcess::start(&container, &mut signals, move |container, owner| {
             secret_files::write_and_link(container, owner)?;
-            container.main_program(&command)
+            let mut program = container.main_program(&command)?;
+            program.workdir = job::workdir(&container.task).map(PathBuf::from);
+            program.output = output_file(container)?;
+            Ok(program)
         })
         .await?;
         record_process(&container, process.pid());
@@ -103,10 +112,26 @@ impl Runtime for CommandRuntime {
 
                 let info = container.info_with_read_only_volumes()?;
                 let user = container.user(None);
-                container.program(command).beside(info.as_ref(), user.as_deref(), process)
+                let mut program = container.program(command);
+                // The task could make another user run the programs in its directory.
+                if container.user(Some(command)) == user {
+                    program.workdir = job::workdir(&container.task).map(PathBuf::from);
+                }
+                program.beside(info.as_ref(), user.as_deref(), process)
             });
         exec.await
     }
+}
+
+/// Returns the file to which the task wants its output appended.
+fn output_file(container: &Container) -> io::Result<Option<PathBuf>> {
+    let Some(pattern) = job::output(&container.task) else { return Ok(None) };
+
+    let variables = container.variables();
+    let variable = |name| variables.get(name).and_then(|value| value.to_str());
+    let job = variable(job::JOB_VARIABLE).unwrap_or(&container.task.task_id.value);
+    let name = expand_output(pattern, job, variable(job::INDEX_VARIABLE).unwrap_or("0"));
+    Ok(Some(name.map_err(io::Error::other)?.into()))
 }
 
 /// Records the process whose volumes further commands must see. Tasks of a group name it in their status

@@ -198,7 +198,7 @@ fn ending(inspected: Option<&ContainerInspectResponse>) -> Ending {
     let was_oom_killed = exit != Some(0) && state.and_then(|state| state.oom_killed).unwrap_or(false);
     let exceeded_memory_mb = if was_oom_killed { inspected.and_then(memory_at_limit_mb) } else { None };
 
-    Ending { exit: exit.map(CommandExit::Exited), exceeded_memory_mb, circumstances: None }
+    Ending { exit: exit.map(CommandExit::Exited), exceeded_memory_mb, ..Ending::default() }
 }
 
 /// Adds an OOM kill that the daemon has missed, or has not reported in time. `started` is the state of the

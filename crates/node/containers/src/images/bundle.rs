@@ -217,6 +217,8 @@ pub(super) fn settings(
     let terminal = container.tty_info.as_ref();
     let size = terminal.and_then(|terminal| terminal.window_size.as_ref());
     let limits = limits(&container, open_files);
+    let of_image = image.working_dir.as_deref().filter(|path| !path.is_empty());
+    let workdir = mesarch_mesos_api::job::workdir(task).or(of_image);
     let seccomp = seccomp::profile().map_err(|error| error.to_string())?;
     Ok(json!({
         "ociVersion": "1.0.2",
@@ -230,7 +232,7 @@ pub(super) fn settings(
             "rlimits": limits,
             "args": words,
             "env": variables(image, task, owner),
-            "cwd": image.working_dir.clone().filter(|path| !path.is_empty()).unwrap_or_else(|| SANDBOX.to_owned()),
+            "cwd": workdir.unwrap_or(SANDBOX),
             "capabilities": { "bounding": CAPABILITIES, "effective": active, "permitted": active },
         },
         "root": { "path": "root" },

@@ -118,7 +118,7 @@ impl TaskProcess {
         }
         self.signal(Signal::KILL);
         let exceeded_memory_mb = self.memory.as_ref().and_then(MemoryWatch::exceeded_mb);
-        Ok(Ending { exit: CommandExit::of(status?), exceeded_memory_mb, circumstances: None })
+        Ok(Ending { exit: CommandExit::of(status?), exceeded_memory_mb, ..Ending::default() })
     }
 
     /// Sends a signal to all processes of the task. The sessions of operators get only SIGKILL, as in a

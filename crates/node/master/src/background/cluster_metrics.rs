@@ -174,7 +174,7 @@ fn record_frameworks(view: &View) {
 /// `STACKS_MAX` limits the number of series. With a lower limit, the stacks of one team could hide the alerts
 /// of another.
 fn record_stacks(view: &View, now_ms: u64) {
-    let stacks = || view.stacks().iter().filter(|row| !row.stack.is_detached_run);
+    let stacks = || view.stacks().filter(|row| !row.stack.is_detached_run);
     for state in known::<StackState>() {
         let found = stacks().filter(|row| row.state == *state).count();
         gauge!(names::CLUSTER_STACKS, "state" => state.to_string()).set(found as f64);

@@ -3,6 +3,7 @@
 //! A new command does not compile without a row here. Its permission is in `security/authorization.rs`.
 
 use mesarch_consensus::ReserveUse;
+use mesarch_state::command::SecurityChange;
 use mesarch_state::{Command, FEATURE_LEVEL_MIN, LEVEL_2, command::AuditSubject};
 
 /// Requirements of a command.
@@ -46,6 +47,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         Command::Subscribe(subscribe) if subscribe.framework.is_none() => {
             (FEATURE_LEVEL_MIN, ReserveUse::None)
         }
+        Command::ChangeStack(change) if change.change.needs_level_2() => (LEVEL_2, ReserveUse::None),
         Command::ChangeStack(change) if change.change.revision().is_some() => {
             (FEATURE_LEVEL_MIN, ReserveUse::None)
         }
@@ -53,6 +55,7 @@ pub(crate) fn requirements(command: &Command) -> Requirements {
         | Command::SetPolicyScript(_)
         | Command::RecordPolicyFault(_)
         | Command::RecordMasterHost(_)
+        | Command::Secure(SecurityChange::SetUnixUser(..))
         | Command::RecordBackup => (LEVEL_2, ReserveUse::All),
         Command::RecordProblems(_) => (LEVEL_2, ReserveUse::Most),
         // Stacks stop instances also on full disks. They launch nothing then, because they get no offers.

@@ -280,10 +280,11 @@ impl Term {
         let queue = self.core.queue(self.clock.now());
         let conditions = self.reported_conditions();
         let have_changed = conditions != self.leader.allocation.load().agents.conditions;
+        let expected_starts = AgentHealth::expected_starts_of(&queue);
         self.leader.allocation.store(Arc::new(AllocationHealth {
             order: Some(OfferOrder::new(queue.into_iter().take(REPORTED_MAX))),
             hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
-            agents: AgentHealth { conditions, ..AgentHealth::default() },
+            agents: AgentHealth { conditions, expected_starts, ..AgentHealth::default() },
             removals_held: self.removals_held,
             failover_ends: self
                 .core

@@ -64,6 +64,15 @@ impl Operator<'_> {
         self.commit_security_change(SecurityChange::SetMember { team, user, is_member }).await
     }
 
+    /// Gives a member an account on the agents, or takes it away.
+    pub(crate) async fn set_unix_user(&self, user: String, account: Option<String>) -> Result<(), ApiError> {
+        check_principal(&user)?;
+        if let Some(account) = &account {
+            check_account(account)?;
+        }
+        self.commit_security_change(SecurityChange::SetUnixUser(user, account)).await
+    }
+
     /// Returns the team with the name `only`, or all teams.
     pub(crate) async fn teams(&self, only: Option<String>) -> Result<Vec<pb::Team>, ApiError> {
         let security = self.require_admin_and_get_security()?;

@@ -152,7 +152,7 @@ mod tests {
             may_borrow: false,
         };
         let check = |teams: usize, count, label_bytes| {
-            let rights = Rights { teams: (0..teams).map(team).collect(), read_access: None };
+            let rights = Rights { teams: (0..teams).map(team).collect(), read_access: None, unix_user: None };
             ResourcesSize::for_caller(&reservations(count, label_bytes), &rights)
                 .add(&reservations(1, 1))
                 .is_ok()

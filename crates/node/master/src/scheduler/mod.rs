@@ -366,15 +366,17 @@ pub(crate) async fn deactivate(
     context.commit(Command::DeactivateFramework(command)).await.map(drop)
 }
 
-/// Gives a framework without a principal that of its caller, and one without a user that of its team.
+/// Gives a framework without a principal that of its caller, and one without a user the caller's own, or
+/// else that of its team.
 fn fill_defaults(info: &mut FrameworkInfo, caller: &Caller) {
     // Every user of its role could take over a framework without a principal, also a run of root.
     if info.principal.is_none() && matches!(caller.kind, CallerKind::User(_) | CallerKind::Master) {
         info.principal = Some(caller.name().to_owned());
     }
     let role = info.roles.first().map_or(info.role(), String::as_str);
-    if let Some(team) = caller.permissions.rights().team_with(role).filter(|_| info.user.is_empty()) {
-        info.user.clone_from(&team.unix_user);
+    let rights = caller.permissions.rights();
+    if let Some(team) = rights.team_with(role).filter(|_| info.user.is_empty()) {
+        info.user.clone_from(rights.unix_user.as_ref().unwrap_or(&team.unix_user));
     }
 }
 

@@ -25,6 +25,7 @@ pub(super) fn describe_caller(caller: &Caller) -> pb::Caller {
         is_permissive: permissions.is_permissive(),
         rules: permissions.describe_rules(),
         may_run_privileged: permissions.allows(Action::RunPrivileged, None),
+        unix_user: rights.unix_user.clone().unwrap_or_default(),
     }
 }
 
@@ -33,7 +34,7 @@ pub(super) fn caller_json(caller: &Caller) -> Value {
     let caller = describe_caller(caller);
     let teams: Vec<Value> =
         caller.teams.iter().map(|team| json!({ "name": team.name, "unix_user": team.unix_user })).collect();
-    json!({ "name": caller.name, "teams": teams, "may_run_privileged": caller.may_run_privileged })
+    json!({ "name": caller.name, "unix_user": caller.unix_user, "teams": teams, "may_run_privileged": caller.may_run_privileged })
 }
 
 pub(super) fn read_access(access: Option<ReadAccess>) -> pb::ReadAccess {

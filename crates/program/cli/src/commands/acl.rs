@@ -201,6 +201,7 @@ async fn rights_of(target: &Target, user: &User) -> Result<Rights> {
         pb::ReadAccess::Cluster => Some(ReadAccess::Cluster),
     };
     Ok(Rights {
+        unix_user: Some(user.unix_user.clone()).filter(|account| !account.is_empty()),
         teams: teams
             .map(|team| Team {
                 may_publish: team.may_publish(),

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use anyhow::Result;
 use mesarch_mesos_api::acl::parse_credentials;
 use mesarch_proto::security::{
-    Empty, ImportUsersRequest, Name, ReadAccess, RemoveUserTokenRequest, TokenRequest, User,
-    import_users_request::Credential,
+    Empty, ImportUsersRequest, Name, ReadAccess, RemoveUserTokenRequest, SetUnixUserRequest, TokenRequest,
+    User, import_users_request::Credential,
 };
 use serde_json::json;
 
@@ -27,6 +27,7 @@ Examples:
                                                 a file for MESARCH_CONFIG with masters, CA and token
   mesarch user add marathon --team shop         prints only the token
   mesarch user add oncall --read-only --ttl 7days
+  mesarch user set alice --unix-user alice      her jobs run with her own files
   mesarch user token add alice --ttl 8h         one more token
   mesarch user import /etc/mesos/credentials    keeps the principals and secrets of Mesos
   mesarch user reset marathon                   replaces a token that was lost or leaked
@@ -79,6 +80,15 @@ enum Action {
         name: String,
         #[command(flatten)]
         token: NewToken,
+    },
+    /// Gives a member of a team an account on the agents. The user's jobs and frameworks then run as that
+    /// account, and no other member can enter them. Deployed stacks keep the account of the team
+    Set {
+        /// The user's principal
+        name: String,
+        /// An account that exists on all agents; '' for none. Running jobs keep their account
+        #[arg(long, value_name = "ACCOUNT")]
+        unix_user: String,
     },
     /// Adds, lists and removes single tokens of a user
     #[command(subcommand)]
@@ -186,6 +196,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 ttl_ms,
                 has_password: false,
                 inherits: inherit,
+                unix_user: String::new(),
             };
             let token =
                 change_security(target, async |mut client| client.add_user(user.clone()).await).await?;
@@ -203,6 +214,15 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             let token =
                 change_security(target, async |mut client| client.reset_user(request.clone()).await).await?;
             print_token(head, &token.text)
+        }
+        Action::Set { name, unix_user } => {
+            let request = SetUnixUserRequest { user: name, unix_user };
+            change_security(target, async |mut client| client.set_unix_user(request.clone()).await).await?;
+            let account = match request.unix_user.as_str() {
+                "" => "the Unix user of the team".to_owned(),
+                account => format!("the Unix user {account}, on agents that have root"),
+            };
+            print(&format!("new jobs and frameworks of {} run as {account}\n", request.user))
         }
         Action::Token(TokenAction::Add { name, token }) => {
             let request = token.request(name);
@@ -245,9 +265,9 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 };
                 let access = access_name(user.is_admin, user.read_access());
                 let secret = if user.has_password { "password" } else { "token" };
-                json!({ "name": user.name, "access": access, "teams": teams, "secret": secret })
+                json!({ "name": user.name, "access": access, "teams": teams, "secret": secret, "unix_user": user.unix_user })
             });
-            print(&listing(output, &["name", "access", "teams", "secret"], rows)?)
+            print(&listing(output, &["name", "access", "teams", "secret", "unix_user"], rows)?)
         }
         Action::Import { file, inherit } => import(target, &file, inherit).await,
     }

@@ -43,7 +43,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
                 })
                 .collect();
             let access = super::user::access_name(caller.is_admin, caller.read_access());
-            let all = json!({ "name": caller.name, "access": access, "teams": teams, "permissive": caller.is_permissive, "rules": caller.rules });
+            let all = json!({ "name": caller.name, "access": access, "unix_user": caller.unix_user, "teams": teams, "permissive": caller.is_permissive, "rules": caller.rules });
             format!("{all:#}\n")
         }
     })?;
@@ -90,6 +90,12 @@ fn describe(caller: &Caller) -> Vec<String> {
         if team.may_publish() {
             lines.push("        its stacks may publish ports, and have labels for Traefik".to_owned());
         }
+    }
+    if !caller.unix_user.is_empty() {
+        let account = &caller.unix_user;
+        lines.push(format!(
+            "Unix:   {account}; your jobs and frameworks run as this user, and only you may enter them"
+        ));
     }
     lines.extend(caller.rules.iter().map(|rule| format!("ACL:    {rule}")));
 

@@ -180,6 +180,9 @@ impl Operator {
     }
 
     /// Changes a stack at most once, also if the leader changes. Returns when the change is committed.
+    ///
+    /// # Errors
+    /// Only after [`OperatorError::StackChangeUnknown`] may the change have been made.
     pub async fn change_stack(&self, stack: &str, change: Change) -> Result<ChangeReply, OperatorError> {
         self.change_stack_allowing(stack, change, Vec::new()).await
     }
@@ -194,7 +197,7 @@ impl Operator {
         let idempotency_key = uuid::Uuid::new_v4().to_string();
         let request = ChangeRequest { stack: stack.to_owned(), idempotency_key, change: Some(change), allow };
         let call = async |channel| StacksClient::new(channel).change(request.clone()).await;
-        self.ask_leader(Delivery::Repeatable, call).await
+        self.ask_leader_with_key(stack, call).await
     }
 
     /// Returns the expected effect of a change, and of the loss of the agents with these full ids.

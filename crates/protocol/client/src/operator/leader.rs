@@ -2,6 +2,7 @@
 
 use std::error::Error;
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::{Either, select};
@@ -18,6 +19,8 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(75);
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 /// Timeout for such a check. An election takes much less.
 const SILENT_AFTER: Duration = Duration::from_secs(7);
+/// Time for which a change with a key is repeated if it gets no answer.
+const REPEATED_FOR: Duration = Duration::from_secs(60);
 /// Maximum number of redirects from former leaders.
 const REDIRECTS_MAX: usize = 5;
 /// Pause after a failed connection to the leader, and after the response that there is no leader.
@@ -56,6 +59,18 @@ impl OperatorError {
             _ => None,
         }
     }
+}
+
+/// Returns true if a master has answered that it has not made a change.
+fn had_no_effect(status: &Status) -> bool {
+    use ErrorCode::{Internal, OutcomeUnknown, TimedOut, Unavailable};
+    let code = OperatorError::of_status("", status).code();
+    !matches!(code, Some(Internal | OutcomeUnknown | TimedOut | Unavailable))
+}
+
+/// Returns true if a leader has examined a change, and so has looked for its key.
+fn is_verdict(error: &OperatorError) -> bool {
+    error.is_rejection() && error.code() != Some(ErrorCode::Busy)
 }
 
 /// The reason why an attempt has brought no reply.
@@ -164,6 +179,42 @@ impl Operator {
                 Either::Right((failure, _)) => failure,
             };
             request.prepare_retry(failure).await?;
+        }
+    }
+
+    /// Sends a change of a stack with an idempotency key. If an attempt gets no answer, the change is
+    /// repeated for [`REPEATED_FOR`], whatever fails meanwhile.
+    pub(super) async fn ask_leader_with_key<T>(
+        &self,
+        stack: &str,
+        call: impl AsyncFn(GrpcChannel) -> Result<Response<T>, Status>,
+    ) -> Result<T, OperatorError> {
+        let unanswered = AtomicUsize::new(0);
+        let counted_call = async |channel| {
+            unanswered.fetch_add(1, Ordering::Relaxed);
+            let answer = call(channel).await;
+            if answer.as_ref().is_err_and(had_no_effect) {
+                unanswered.fetch_sub(1, Ordering::Relaxed);
+            }
+            answer
+        };
+
+        let deadline = Instant::now() + REPEATED_FOR;
+        loop {
+            let error = match self.ask_leader(Delivery::Repeatable, &counted_call).await {
+                Ok(reply) => return Ok(reply),
+                Err(error) => error,
+            };
+            if unanswered.load(Ordering::Relaxed) == 0 || is_verdict(&error) {
+                return Err(error);
+            }
+            if Instant::now() >= deadline {
+                return Err(OperatorError::StackChangeUnknown {
+                    stack: stack.to_owned(),
+                    last: Box::new(error),
+                });
+            }
+            sleep(RECONNECT_PAUSE).await;
         }
     }
 

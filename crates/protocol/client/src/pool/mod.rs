@@ -152,8 +152,9 @@ impl PoolOptions {
         let mut framework = builders::framework(&self.name);
         framework.roles = vec![role.to_string()];
         framework.failover_timeout = Some(self.failover_timeout.as_secs_f64());
-        if let Some(team) = teams.iter().find(|team| name.split('/').next() == Some(team.name.as_str())) {
-            framework.user = team.unix_user.clone();
+        if teams.iter().any(|team| name.split('/').next() == Some(team.name.as_str())) {
+            // The masters then choose the member's own account, or else that of the team.
+            framework.user.clear();
         }
         Ok(framework)
     }

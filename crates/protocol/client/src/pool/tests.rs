@@ -167,7 +167,7 @@ fn invalid_tasks_are_refused() {
 }
 
 #[test]
-fn the_only_team_gives_the_role_and_the_user() {
+fn the_only_team_gives_the_role_and_the_masters_choose_the_user() {
     let options =
         PoolOptions { preemptible: true, ..PoolOptions::new("test", Vec::new(), Access::default()) };
     let teams =
@@ -175,7 +175,7 @@ fn the_only_team_gives_the_role_and_the_user() {
 
     let framework = options.framework(&teams[..1]).unwrap();
     assert_eq!(framework.roles, ["lab/preemptible"]);
-    assert_eq!(framework.user, "ann");
+    assert_eq!(framework.user, "");
     assert_eq!(options.framework(&[]).unwrap().roles, ["preemptible"]);
     assert!(options.framework(&teams).is_err());
 }

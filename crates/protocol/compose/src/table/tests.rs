@@ -106,6 +106,7 @@ const CASES: &str = "
     x-mesarch.fetch: ['http://h/a'] => value: http://h/a
     x-mesarch.gang: true in x-mesarch: { schedule: s, @ } => gang: true
     x-mesarch.max_concurrent: 7 in x-mesarch: { schedule: s, @ } => max_concurrent: 7
+    x-mesarch.output: out-%a in image: null, command: x, x-mesarch: { @ } => key: mesarch.output, value: out-%a
     x-mesarch.overlap: allow in x-mesarch: { schedule: s, @ } => overlap: Allow
     x-mesarch.replicas_share_data: true => replicas_share_data: true
     x-mesarch.replace_after: 7s => replace_after_ms: 7000

@@ -2,9 +2,11 @@
 
 use std::mem::take;
 
+use mesarch_mesos_api::job;
 use mesarch_proto::mesos::v1::environment::Variable;
 use mesarch_proto::mesos::v1::{CommandInfo, HealthCheck, TaskInfo};
 use mesarch_proto::stack::Service;
+use mesarch_types::{OUTPUT_LABEL, WORKDIR_LABEL};
 use serde_json::{Value, json};
 
 use super::{Draft, duration, number, yaml};
@@ -31,7 +33,10 @@ fn take_line(command: &mut CommandInfo) -> Option<String> {
 impl Draft<'_> {
     pub(super) fn task(&mut self, service: &mut Service) {
         let mut task = service.task.take().unwrap_or_default();
-        let labels = task.labels.take().unwrap_or_default().labels;
+        self.set("working_dir", job::workdir(&task));
+        self.set("x-mesarch.output", job::output(&task));
+        let mut labels = task.labels.take().unwrap_or_default().labels;
+        labels.retain(|label| ![WORKDIR_LABEL, OUTPUT_LABEL].contains(&label.key.as_str()));
         let mut container = task.container.take().unwrap_or_default();
         self.mounts(take(&mut container.volumes), service);
         self.rest("labels", &labels);

@@ -59,7 +59,7 @@ fn is_time_to_read(elapsed: Millis) -> bool {
 fn problems(snapshot: &Snapshot<'_>) -> Vec<Problem> {
     let world = snapshot.world;
     let published = Published { state: snapshot.state.clone(), index: world.master.index };
-    let agents = AgentHealth { conditions: world.agent_conditions(), leader_has_shortage: false };
+    let agents = AgentHealth { conditions: world.agent_conditions(), ..AgentHealth::default() };
     let health =
         Health { now_ms: world.wall().0, leader: Some(1), failures_tolerated: Some(1), ..Health::default() };
     View::new(&published, &Permissions::all(), &agents, world.wall(), None).problems(&health)

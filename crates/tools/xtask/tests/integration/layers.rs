@@ -43,7 +43,7 @@ const TABLE: &[(&str, &[&str])] = &[
     ("libprocess", &["proto", "security", "mesos-api"]),
     ("services-core", &["fault-injection", "types", "proto", "routes", "allocator", "state", "mesos-api"]),
     ("render", &["types", "proto", "state", "mesos-api"]),
-    ("compose", &["types", "proto"]),
+    ("compose", &["types", "proto", "mesos-api"]),
     ("cluster-view", &["types", "proto", "allocator", "state", "mesos-api", "services-core", "compose"]),
     ("web-ui", &["types", "proto", "allocator", "state", "mesos-api", "cluster-view"]),
     ("storage", &["fault-injection", "types", "telemetry"]),

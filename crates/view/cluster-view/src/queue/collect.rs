@@ -23,7 +23,7 @@ use crate::{
     AllocationHealth,
     format::shortened,
     headroom::Headroom,
-    held_room::{HELD_FOR_OTHERS, HeldRoom},
+    held_room::HeldRoom,
     messages::{quantities, seconds},
     stacks::runs,
 };
@@ -97,7 +97,8 @@ pub(super) fn entries(
 
 fn waiting_work<'a>(state: &'a State, allocation: &AllocationHealth) -> Vec<WaitingWork<'a>> {
     let mut found = Vec::new();
-    for stack in state.stacks() {
+    // A job that waits for other jobs asks for no resources yet.
+    for stack in state.stacks().filter(|stack| stack.awaited.is_empty()) {
         for (name, service) in stack.services.iter().filter(|(name, _)| !stack.is_removing_service(name)) {
             found.extend(of_slots(state, stack, name, None));
             found.extend(service.active_runs().filter_map(|run| of_slots(state, stack, name, Some(run))));
@@ -270,10 +271,9 @@ fn shortage(
     }
 
     let guarantees = headroom.shortage(work.role, &work.size_of_next_start());
-    let is_behind_hold = work.awaiting_offer.is_some_and(|service| held_room.delays(work.framework, service));
-    let reason = match (work.reason.unwrap_or(WaitReason::Offer), guarantees) {
+    let hold = work.awaiting_offer.and_then(|service| held_room.delay(work.framework, service));
+    let reason = match (work.reason.unwrap_or(WaitReason::Offer), guarantees.or(hold)) {
         (WaitReason::Offer | WaitReason::Resources, Some(text)) => text,
-        (WaitReason::Offer | WaitReason::Resources, None) if is_behind_hold => HELD_FOR_OTHERS.to_owned(),
         (WaitReason::Resources, None) if work.is_gang => {
             "the gang starts when all its tasks have room".to_owned()
         }

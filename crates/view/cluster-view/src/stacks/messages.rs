@@ -22,7 +22,6 @@ use super::{ServiceRow, StackRow, instances_by_slot, runs};
 use crate::{
     StackState, View,
     format::{MINUTE_MS, agreeing, counted, duration, precise_duration, shortened, utc},
-    held_room::HELD_FOR_OTHERS,
     messages::seconds,
     reports,
 };
@@ -68,6 +67,9 @@ impl StackRow {
         if view.leader_has_shortage {
             return format!("the stack is {LEADER_FULL}");
         }
+        if let Some(text) = self.awaited_text(view) {
+            return text;
+        }
         if let Some(text) = self.guarantee_text(view, service, slot) {
             return format!("{text}; ask for less, make room, or have an administrator lower a guarantee");
         }
@@ -82,14 +84,37 @@ impl StackRow {
                 explain(&view.state, &view.conditions, &self.stack, &service.name, id)
                     .unwrap_or_else(|| reason.to_string())
             }
-            (Some(WaitReason::Offer), _) if self.is_behind_hold(view, service) => HELD_FOR_OTHERS.to_owned(),
-            (reason, _) => reason.unwrap_or(WaitReason::Offer).to_string(),
+            (None | Some(WaitReason::Offer), _) => {
+                self.hold_text(view, service).unwrap_or_else(|| WaitReason::Offer.to_string())
+            }
+            (Some(reason), _) => reason.to_string(),
         }
     }
 
-    fn is_behind_hold(&self, view: &View, service: &ServiceRow) -> bool {
-        let framework = view.state.framework(&self.stack.framework);
-        framework.is_some_and(|framework| view.held_room().delays(framework, &service.name))
+    /// Names the jobs for which a job of `mesarch run --after` still waits.
+    fn awaited_text(&self, view: &View) -> Option<String> {
+        let describe = |name: &String| {
+            let earlier =
+                view.state.stack(name).filter(|earlier| earlier.successors.contains(&*self.stack.name));
+            match earlier {
+                None => format!("{name} (it no longer exists, so stop this job)"),
+                Some(earlier) if earlier.has_ended() => {
+                    format!("{name} (it has not succeeded, and needs a rerun)")
+                }
+                Some(_) => name.clone(),
+            }
+        };
+
+        let awaited = &self.stack.awaited;
+        if awaited.is_empty() {
+            None
+        } else {
+            Some(format!("waits for {}", first_few(awaited.iter().map(describe))))
+        }
+    }
+
+    fn hold_text(&self, view: &View, service: &ServiceRow) -> Option<String> {
+        view.held_room().delay(view.state.framework(&self.stack.framework)?, &service.name)
     }
 
     /// Explains the wait of a slot that gets no offer because of the guarantees of other roles.
@@ -158,6 +183,18 @@ impl StackRow {
         let end = slot.last_end.as_ref().filter(|_| slot.failures > 0)?;
         let times = if slot.failures > 1 { format!(" {} times", slot.failures) } else { String::new() };
         Some(self.with_detail(format!("failed{times}"), &end.message))
+    }
+
+    /// Returns the name of each job, and its newest run that was neither skipped nor missed.
+    pub fn jobs(&self) -> impl Iterator<Item = (&str, Option<StackRun>)> {
+        self.services.iter().filter(|service| service.is_job()).map(|job| {
+            let last = job
+                .record
+                .runs
+                .iter()
+                .rfind(|run| !matches!(run.state, RunState::Skipped | RunState::Missed));
+            (job.name.as_str(), last.map(|run| self.run_message(&job.record, run)))
+        })
     }
 
     pub(super) fn run_message(&self, job: &Service, run: &Run) -> StackRun {
@@ -556,6 +593,8 @@ impl View {
             _ => (SlotState::Waiting, Some(wait)),
         };
         let has_no_place = slot.wait.is_some_and(|(reason, _)| reason.is_unplaceable())
+            || !row.stack.awaited.is_empty()
+            || row.hold_text(self, service).is_some()
             || row.guarantee_text(self, service, slot).is_some();
 
         StackSlot {

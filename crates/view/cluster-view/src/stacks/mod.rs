@@ -216,14 +216,15 @@ fn instances_by_slot(service: &Service) -> BTreeMap<SlotId, Vec<(&TaskId, &Insta
 
 impl View {
     /// Returns the stacks, by name.
-    pub fn stacks(&self) -> &[StackRow] {
-        self.stacks.get_or_init(|| self.state.stacks().map(|stack| self.stack_row(stack)).collect())
+    pub fn stacks(&self) -> impl Iterator<Item = &StackRow> + Clone {
+        self.stacks.iter().map(|(stack, row)| row.get_or_init(|| self.stack_row(stack)))
     }
 
-    /// Finds a stack by its exact name.
+    /// Finds a stack by its exact name. Builds no other row.
     pub fn find_stack(&self, name: &str) -> Result<&StackRow, QueryError> {
-        let position = self.stacks().binary_search_by_key(&name, |row| &row.stack.name);
-        position.map(|position| &self.stacks()[position]).map_err(|_| self.not_found(Kind::Stack, name))
+        let position = self.stacks.binary_search_by_key(&name, |(stack, _)| &stack.name);
+        let (stack, row) = &self.stacks[position.map_err(|_| self.not_found(Kind::Stack, name))?];
+        Ok(row.get_or_init(|| self.stack_row(stack)))
     }
 
     /// Returns the live and ended tasks of a stack, of one of its services, or of one slot of that service.

@@ -74,7 +74,7 @@ impl StackRow {
 impl View {
     /// Returns the problems of these stacks. Each stack has at most one per code, so that no stack can hide
     /// the others.
-    pub fn stack_problems(&self, rows: &[StackRow]) -> Vec<Problem> {
+    pub fn stack_problems(&self, rows: &[&StackRow]) -> Vec<Problem> {
         let with_code =
             |code| rows.iter().filter_map(move |row| self.of_services(row, code)).take(SAME_CODE_MAX);
         let pauses = [Pause::Panic, Pause::Restore, Pause::LostHistory]
@@ -282,7 +282,7 @@ fn lost_redundancy(name: &str, service: &ServiceRow, point: &SinglePoint) -> Pro
     )
 }
 
-fn of_pause(rows: &[StackRow], pause: Pause) -> Option<Problem> {
+fn of_pause(rows: &[&StackRow], pause: Pause) -> Option<Problem> {
     let mut paused = rows.iter().filter(|row| row.unwanted_pause() == Some(pause));
     let names: Vec<&str> = paused.clone().map(|row| &*row.stack.name).collect();
     let (cause, name) = match names[..] {

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mesarch_mesos_api::command_line::command_line;
 use mesarch_mesos_api::secrets::secret_variables_mut;
 use mesarch_proto::{
     cluster::{RevisionRequest, RevisionText},
@@ -86,6 +87,13 @@ impl View {
     /// Returns true if the user may read the definitions of a stack. They contain the variables of its tasks.
     pub fn shows_definitions(&self, row: &StackRow) -> bool {
         row.shows_instances && !self.permissions.hides_variables()
+    }
+
+    /// Returns the command of a job as one would type it; `None` if the user may not read definitions.
+    pub fn job_command(&self, row: &StackRow, job: &str) -> Option<String> {
+        let spec = row.stack.current_spec(job).filter(|_| self.shows_definitions(row))?;
+        let task = template_task(&spec.template);
+        Some(command_line(task.command.as_ref()?, task.container.as_ref()))
     }
 
     /// Returns a revision as a Compose file, or its differences from another one.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mesarch_mesos_api::command_exit::CommandExit;
-use mesarch_proto::cluster::{self, Kind, RunCounts, RunQuery, RunReport, RunTask, run_task::State, task};
+use mesarch_proto::cluster::{self, RunCounts, RunQuery, RunReport, RunTask, run_task::State, task};
 use mesarch_state::model::stack::{Instance, Run, RunState, Service, SlotId, Stack, TaskResult};
 use mesarch_types::{AgentId, TaskId};
 
@@ -24,9 +24,8 @@ impl View {
             return Err(QueryError::Invalid("state: is unknown".to_owned()));
         }
 
-        let stack =
-            self.state.stack(&query.stack).ok_or_else(|| self.not_found(Kind::Stack, &query.stack))?;
-        let row = self.stack_row(stack);
+        let row = self.find_stack(&query.stack)?;
+        let stack = &row.stack;
         let found = row.services.iter().find(|service| service.name == query.job && service.is_job());
         let job = &found.ok_or_else(|| QueryError::UnknownRun(format!("job {:?}", query.job)))?.record;
         let run = match job.runs.iter().rfind(|run| query.run == 0 || run.number == query.run) {
@@ -64,12 +63,16 @@ impl View {
         let mut instance =
             self.locate_sandbox(stack, &result.task, &result.agent, result.container.as_deref());
         instance.set_state(if result.has_succeeded { task::State::Finished } else { task::State::Failed });
+        let measured = result.usage.filter(|usage| usage.peak_memory_bytes > 0);
         RunTask {
             attempts: result.attempts,
             exit_status: exit_status(result),
             reason: result.message.clone(),
             is_given_up: result.is_given_up,
             instance: Some(instance),
+            seconds: result.usage.map(|usage| usage.duration.0 as f64 / 1000.0),
+            cpu_seconds: measured.map(|usage| usage.cpu_time.0 as f64 / 1000.0),
+            peak_memory_bytes: measured.map(|usage| usage.peak_memory_bytes),
             ..RunTask::default()
         }
     }

@@ -137,6 +137,8 @@ impl PageContext {
             ActionKind::Scale
             | ActionKind::Restart
             | ActionKind::RunJob
+            | ActionKind::RetryJob
+            | ActionKind::StopJob
             | ActionKind::RollBack
             | ActionKind::Pause
             | ActionKind::Resume => self.ask_stack(action, form)?,

@@ -38,6 +38,8 @@ pub enum ActionKind {
     Scale,
     Restart,
     RunJob,
+    RetryJob,
+    StopJob,
     RollBack,
     Pause,
     Resume,
@@ -56,7 +58,7 @@ pub enum ActionKind {
 
 impl ActionKind {
     /// All kinds.
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::Drain,
         Self::Deactivate,
         Self::Reactivate,
@@ -68,6 +70,8 @@ impl ActionKind {
         Self::Scale,
         Self::Restart,
         Self::RunJob,
+        Self::RetryJob,
+        Self::StopJob,
         Self::RollBack,
         Self::Pause,
         Self::Resume,
@@ -103,6 +107,8 @@ impl ActionKind {
             Self::Scale => (Section::Stacks, "scale"),
             Self::Restart => (Section::Stacks, "restart"),
             Self::RunJob => (Section::Stacks, "run"),
+            Self::RetryJob => (Section::Jobs, "retry"),
+            Self::StopJob => (Section::Jobs, "stop"),
             Self::RollBack => (Section::Stacks, "rollback"),
             Self::Pause => (Section::Stacks, "pause"),
             Self::Resume => (Section::Stacks, "resume"),
@@ -139,7 +145,7 @@ impl Action {
     /// The path of the page that shows the effect.
     pub fn result_path(&self) -> String {
         match self.kind.section() {
-            section @ (Section::Agents | Section::Frameworks | Section::Tasks) => {
+            section @ (Section::Agents | Section::Frameworks | Section::Tasks | Section::Jobs) => {
                 section.object_path(&self.object)
             }
             Section::Stacks => Section::Stacks.object_path(self.stack_and_part().0),
@@ -171,12 +177,15 @@ impl Action {
             ActionKind::Scale
             | ActionKind::Restart
             | ActionKind::RunJob
+            | ActionKind::RetryJob
+            | ActionKind::StopJob
             | ActionKind::RollBack
             | ActionKind::Pause
             | ActionKind::Resume => {
-                let stack =
-                    context.view.state.stack(self.stack_and_part().0).filter(|stack| !stack.is_detached_run);
-                let Some(stack) = stack else { return Ok(()) };
+                let Some(stack) = context.view.state.stack(self.stack_and_part().0) else { return Ok(()) };
+                if stack.is_detached_run {
+                    return context.check_owner_or_teardown(Some(&stack.creator), [&stack.role]);
+                }
                 (Permission::ManageStack, Some(stack.role.as_str()))
             }
             ActionKind::SetQuota if role.is_some() => (Permission::UpdateQuota, role),
@@ -239,10 +248,14 @@ impl PageContext {
         let framework = &self.view.frameworks[row.framework].framework;
         let run = self.view.state.stack_of(&framework.id).filter(|stack| stack.is_detached_run);
         let owner = run.map(|run| run.creator.as_str()).or(framework.spec.principal.as_deref());
-        if owner == Some(&self.visitor.name) {
-            Ok(())
-        } else {
-            self.check_teardown(owner, &framework.spec.roles)
-        }
+        self.check_owner_or_teardown(owner, &framework.spec.roles)
+    }
+
+    fn check_owner_or_teardown<'a>(
+        &self,
+        owner: Option<&str>,
+        roles: impl IntoIterator<Item = &'a Role>,
+    ) -> Result<(), Problem> {
+        if owner == Some(&self.visitor.name) { Ok(()) } else { self.check_teardown(owner, roles) }
     }
 }

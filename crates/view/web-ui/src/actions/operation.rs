@@ -122,6 +122,8 @@ impl Action {
             ActionKind::Scale
             | ActionKind::Restart
             | ActionKind::RunJob
+            | ActionKind::RetryJob
+            | ActionKind::StopJob
             | ActionKind::RollBack
             | ActionKind::Pause
             | ActionKind::Resume => Operation::ChangeStack(self.confirmed_stack_request(view, form)?),

@@ -4,7 +4,7 @@
 use maud::{Markup, html};
 use mesarch_proto::{
     cluster::{Consent, ServicePlan, StackPlan},
-    stack::{ChangeRequest, Run, Scale, change_request::Change},
+    stack::{ChangeRequest, Run, Scale, StopRuns, change_request::Change},
 };
 use mesarch_state::model::stack::{REPLICAS_MAX, Stack};
 
@@ -49,6 +49,10 @@ impl Action {
             }
             ActionKind::Restart => Change::Restart(part.to_owned()),
             ActionKind::RunJob => Change::RunJob(Run { service: part.to_owned(), ..Run::default() }),
+            ActionKind::RetryJob => {
+                Change::RunJob(Run { service: part.to_owned(), only_failed: true, ..Run::default() })
+            }
+            ActionKind::StopJob => Change::StopRuns(StopRuns { job: part.to_owned(), run: Some(0) }),
             ActionKind::RollBack if part.is_empty() => Change::Rollback(0),
             ActionKind::RollBack => {
                 let number = part.parse::<u32>().ok().filter(|number| *number > 0);
@@ -88,7 +92,8 @@ impl PageContext {
     pub(super) fn ask_stack(&self, action: &Action, form: Form<'_>) -> Result<Question, Problem> {
         let (name, part) = action.stack_and_part();
         let stack = self.view.state.stack(name).ok_or_else(|| Problem::not_found("Stack", name))?;
-        let object = shortened(&action.object);
+        let label = if stack.is_detached_run { name } else { &action.object };
+        let object = shortened(label);
         let service =
             || stack.services.get(part).ok_or_else(|| Problem::not_found("Service", &action.object));
 
@@ -104,7 +109,7 @@ impl PageContext {
                 fields: fields.clone(),
                 ..Question::default()
             };
-        let word = shell_word(&action.object);
+        let word = shell_word(label);
 
         Ok(match action.kind {
             ActionKind::Scale => {
@@ -141,6 +146,25 @@ impl PageContext {
                     "Its schedule stays.",
                     "Run",
                     format!("job run {word}"),
+                )
+            }
+            ActionKind::RetryJob => {
+                service()?;
+                question(
+                    format!("Retry {object}?"),
+                    "A new run repeats the tasks that have not succeeded. A task that was given up on an unreachable \
+                     agent may still run there.",
+                    "Retry",
+                    format!("job run --failed {word}"),
+                )
+            }
+            ActionKind::StopJob => {
+                service()?;
+                question(
+                    format!("Stop {object}?"),
+                    "Its tasks are asked to end, and are killed after their grace period. No further ones start.",
+                    "Stop job",
+                    format!("job stop {word}"),
                 )
             }
             ActionKind::RollBack if part.is_empty() => question(

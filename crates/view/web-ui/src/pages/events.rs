@@ -6,7 +6,10 @@ use maud::{Markup, html};
 use mesarch_cluster_view::{FrameworkState, describe_term_start};
 use mesarch_state::{
     State,
-    model::{AgentEventKind, MasterEvent, TermStart},
+    model::{
+        AgentEventKind, MasterEvent, TermStart,
+        stack::{RunState, Stack},
+    },
 };
 use mesarch_types::WallMillis;
 
@@ -47,6 +50,11 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
 
     for row in &view.frameworks {
         let framework = &row.framework;
+        if let Some(stack) = view.state.stack_of(&framework.id).filter(|stack| stack.is_detached_run) {
+            events.extend(job_event(stack));
+            continue;
+        }
+
         let (at, tone, verb) = match (row.state, row.since, framework.reregistered) {
             (FrameworkState::Removed, Some(at), _) => (at, Tone::Plain, "ended"),
             (FrameworkState::Disconnected, Some(at), _) => (at, Tone::Warn, "disconnected"),
@@ -64,6 +72,24 @@ pub(super) fn recent_events(view: &View) -> Vec<Event> {
     events.extend(view.state.term_starts().iter().filter_map(|start| term_event(&view.state, start)));
     events.extend(view.state.master_events().iter().map(|record| master_event(&view.state, record)));
     newest(events)
+}
+
+/// Returns the start or the end of the last run of a job of `mesarch run`.
+fn job_event(stack: &Stack) -> Option<Event> {
+    let run = stack.services.values().next()?.runs.last()?;
+    let (tone, verb) = match run.state {
+        RunState::Running if run.number > 1 => (Tone::Plain, "was submitted again"),
+        RunState::Running => (Tone::Plain, "was submitted"),
+        RunState::Succeeded => (Tone::Plain, "succeeded"),
+        RunState::Failed => (Tone::Bad, "failed"),
+        RunState::Stopped | RunState::Skipped | RunState::Missed => (Tone::Plain, "was stopped"),
+    };
+    Some(Event {
+        at: run.end_time.unwrap_or(run.start_time),
+        tone,
+        text: format!("Job {} {verb}", stack.name),
+        url: Section::Jobs.object_path(&stack.name),
+    })
 }
 
 fn term_event(state: &State, start: &TermStart) -> Option<Event> {
@@ -130,7 +156,9 @@ fn failure_events(view: &View) -> impl Iterator<Item = Event> {
 
 impl PageContext {
     pub(super) fn event_list(&self) -> Markup {
-        let changes = self.audit_records().take(EVENTS_MAX).map(|record| Event {
+        // Jobs have their own events.
+        let records = self.audit_records().filter(|record| record.action != "submit_job");
+        let changes = records.take(EVENTS_MAX).map(|record| Event {
             at: record.at,
             tone: Tone::Plain,
             text: self.audit_summary(record),

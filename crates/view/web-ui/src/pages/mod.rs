@@ -8,6 +8,7 @@ mod audit;
 mod events;
 mod explanation;
 mod frameworks;
+mod jobs;
 mod maintenance;
 mod masters;
 mod overview;
@@ -51,6 +52,8 @@ pub enum Content {
     Agent(String),
     /// The stack with this name.
     Stack(String),
+    /// The names of a stack and of its job.
+    Job(String, String),
     /// The revision of a stack with this number.
     Revision(String, u32),
     /// The names of a stack and of its service, and the files of the
@@ -142,6 +145,7 @@ impl PageContext {
             Content::Section(section) => self.section_page(*section),
             Content::Agent(name) => self.agent_page(name),
             Content::Stack(name) => self.stack_page(name),
+            Content::Job(stack, job) => self.job_page(stack, job),
             Content::Revision(stack, number) => self.revision_page(stack, *number),
             Content::ServiceOutput(stack, service, instances) => {
                 self.service_output_page(stack, service, instances)
@@ -164,6 +168,7 @@ impl PageContext {
             Section::Overview => self.overview_page(),
             Section::Agents => self.agents_page(),
             Section::Stacks => self.stacks_page(),
+            Section::Jobs => self.jobs_page(),
             Section::Frameworks => self.frameworks_page(),
             Section::Tasks => self.tasks_page(),
             Section::Queue => self.queue_page(),

@@ -141,6 +141,7 @@ impl PageContext {
                 (self.team_hint())
             } @else {
                 (self.stack_overview())
+                (self.queue_overview())
                 (self.agent_map())
                 div.cols {
                     div {

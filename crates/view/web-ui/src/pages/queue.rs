@@ -7,11 +7,13 @@ use mesarch_types::{FrameworkId, Role, WallMillis, text::first_few};
 use crate::{
     PageContext, Section,
     amounts::Kind,
-    components::{Tone, headings, page_head, role_link, status, table},
+    components::{Tone, headings, page_head, role_link, section, status, table},
     format::{count, decimal, shortened},
     list::List,
 };
 
+/// Maximum number of entries on the overview.
+const OVERVIEW_ROWS_MAX: usize = 5;
 const COLUMNS: [(&str, &str); 8] = [
     ("Position", "n p2"),
     ("Name", "key"),
@@ -53,6 +55,18 @@ impl PageContext {
                 }
             }
         }
+    }
+
+    /// Writes the beginning of the queue, or nothing if it is empty.
+    pub(super) fn queue_overview(&self) -> Markup {
+        let entries = self.view.queue_entries(&self.masters);
+        let rows = html! { @for entry in entries.iter().take(OVERVIEW_ROWS_MAX) { (self.queue_row(entry)) } };
+        let link = html! {
+            a href=(Section::Queue.path()) {
+                @if entries.len() > OVERVIEW_ROWS_MAX { "Show all " (count(entries.len())) } @else { "Show the list" }
+            }
+        };
+        html! { div #queue { @if !entries.is_empty() { (section("Queue", link, table("list", headings(&COLUMNS), rows))) } } }
     }
 
     fn queue_row(&self, entry: &QueueEntry) -> Markup {

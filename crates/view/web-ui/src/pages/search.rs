@@ -87,7 +87,7 @@ impl PageContext {
         let stacks = results(
             (Section::Stacks, "Stack"),
             search,
-            view.stacks().iter().filter(|row| stack_matches(row, search)),
+            view.stacks().filter(|row| stack_matches(row, search)),
             |row| (&*row.stack.name != search.0, row.is_ended_run(), &row.stack.name),
             |row| {
                 (stack_link(&row.stack.name), first_few(row.stack.services.keys()), stack_status(row.state))

@@ -7,7 +7,10 @@ use mesarch_cluster_view::StackRow;
 use mesarch_mesos_api::url::authority;
 use mesarch_proto::cluster::{Stack, StackService, StackSlot, stack_slot::State as SlotState};
 
-use super::stacks::{slot_status, stack_link};
+use super::{
+    jobs::job_path,
+    stacks::{slot_status, stack_link},
+};
 use crate::{
     ActionKind, OUTPUT_FILES, PageContext, Problem, SandboxContent, Section, TaskSandbox,
     components::{command, empty, few, headings, section, table, task_status},
@@ -20,7 +23,7 @@ use crate::{
     view::AgentState,
 };
 
-fn output_path(stack: &str, service: &str) -> String {
+pub(super) fn output_path(stack: &str, service: &str) -> String {
     Section::Stacks.object_path(&format!("{stack}/{service}")) + "/output"
 }
 
@@ -111,7 +114,7 @@ impl PageContext {
         html! {
             tr id={ "service-" (service.name) } data-service=(service.name) data-instances=[running] {
                 td.key {
-                    (service.name) " "
+                    @if service.is_job { a href=(job_path(&row.stack, &service.name)) { (service.name) } } @else { (service.name) } " "
                     small { @if service.is_global { "global " } @if service.is_job { "job " } (service.schedule) }
                 }
                 td { @if !service.is_job || service.desired > 0 { (count(service.ready)) "/" (count(service.desired)) } }
@@ -200,8 +203,9 @@ impl PageContext {
         let from =
             |skip: usize| with_parameters(&output_path(stack, service), [("skip", &*skip.to_string())]);
 
+        let subject = if row.stack.is_detached_run { stack } else { service };
         let main = html! {
-            div.head { div { p.crumb { (stack_link(stack)) } h1 { "Output of " (service) } } }
+            div.head { div { p.crumb { (stack_link(stack)) } h1 { "Output of " (subject) } } }
             @if all == 0 {
                 (empty("No instance is known", html! { "None has started yet, or the ACLs hide them from you." }))
             } @else {

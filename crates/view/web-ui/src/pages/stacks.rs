@@ -30,7 +30,7 @@ const HISTORY_MAX: usize = 25;
 /// Maximum number of failed indexes that are shown for a run.
 const FAILED_INDEXES_MAX: u32 = 100;
 
-fn wall(seconds: f64) -> WallMillis {
+pub(super) fn wall(seconds: f64) -> WallMillis {
     WallMillis((seconds * 1000.0) as u64)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn slot_status(state: SlotState) -> Markup {
     status(tone, words(state.into()))
 }
 
-fn run_status(state: RunState) -> Markup {
+pub(super) fn run_status(state: RunState) -> Markup {
     let tone = match state {
         RunState::Running => Tone::Run,
         RunState::Queued => Tone::Wait,
@@ -81,8 +81,17 @@ fn run_status(state: RunState) -> Markup {
     status(tone, words(state.into()))
 }
 
+fn run_name(stack: &Stack, job: &str, run: &StackRun) -> String {
+    if stack.is_run { format!("Run {}", run.number) } else { format!("{job}, run {}", run.number) }
+}
+
 /// Writes a section with a table of `shown` out of `all` rows, or nothing if there are none.
-fn table_section(title: &str, [shown, all]: [usize; 2], columns: &[(&str, &str)], rows: Markup) -> Markup {
+pub(super) fn table_section(
+    title: &str,
+    [shown, all]: [usize; 2],
+    columns: &[(&str, &str)],
+    rows: Markup,
+) -> Markup {
     let aside = html! { @if shown < all { small { (count(shown)) " of " (count(all)) } } };
     html! { @if all > 0 { (section(title, aside, table("cards", headings(columns), rows))) } }
 }
@@ -94,17 +103,13 @@ impl PageContext {
         let state = self.parameters.get("state");
         let is_found =
             |row: &&StackRow| stack_matches(row, search) || search.matches(row.stack.role.as_str());
-        let found: Vec<_> = self.view.stacks().iter().filter(is_found).collect();
+        let found: Vec<_> =
+            self.view.stacks().filter(|row| !row.stack.is_detached_run).filter(is_found).collect();
 
         let in_tab = |tab: &str| -> Vec<_> {
-            let is_in_tab = |row: &&StackRow| match tab {
-                "problems" => row.has_problems(),
-                "ended" => row.is_ended_run(),
-                _ => !row.is_ended_run(),
-            };
-            found.iter().copied().filter(is_in_tab).collect()
+            found.iter().copied().filter(|row| tab != "problems" || row.has_problems()).collect()
         };
-        let tabs = [("", "Present"), ("problems", "With problems"), ("ended", "Ended runs")];
+        let tabs = [("", "All"), ("problems", "With problems")];
         let tabs = list.tabs(tabs.map(|(tab, label)| (tab.to_owned(), label.to_owned(), in_tab(tab).len())));
 
         let (column, _) = list.sort();
@@ -134,7 +139,7 @@ impl PageContext {
 
     /// Writes the stacks for the overview, those with problems first.
     pub(super) fn stack_overview(&self) -> Markup {
-        let all: Vec<_> = self.view.stacks().iter().filter(|row| !row.stack.is_detached_run).collect();
+        let all: Vec<_> = self.view.stacks().filter(|row| !row.stack.is_detached_run).collect();
         let urgency = |row: &&StackRow| (Reverse((row.has_problems(), row.state)), row.stack.name.clone());
         let shown = first_by_key(all.iter().copied(), OVERVIEW_ROWS_MAX, urgency);
 
@@ -171,6 +176,12 @@ impl PageContext {
     pub(super) fn stack_page(&self, name: &str) -> Result<Document, Problem> {
         let view = &self.view;
         let row = view.find_stack(name).map_err(|_| Problem::not_found("Stack", name))?;
+        if row.stack.is_detached_run
+            && let [job] = &row.services[..]
+        {
+            return self.job_page(name, &job.name);
+        }
+
         let stack = view.stack_details(row);
         let framework = &row.stack.framework;
         // A numeric id tells a reader nothing.
@@ -192,7 +203,7 @@ impl PageContext {
                 @if !stack.secrets.is_empty() { (fact("Secrets", first_few(&stack.secrets))) }
             }
             div #problems {
-                @for problem in view.stack_problems(std::slice::from_ref(row)) {
+                @for problem in view.stack_problems(&[row]) {
                     (super::attention::problem_note(&problem))
                 }
                 @if row.stack.pause == Some(Pause::User) {
@@ -229,7 +240,7 @@ impl PageContext {
         html! { (text) }
     }
 
-    fn runs(&self, stack: &Stack) -> Markup {
+    pub(super) fn runs(&self, stack: &Stack) -> Markup {
         // A frequent job must not hide the last run of another one.
         let by_age = stack
             .services
@@ -241,7 +252,7 @@ impl PageContext {
         let rows = html! {
             @for (_, name, run) in &shown {
                 tr {
-                    td.name { (self.instance_link(stack, &run.task_id, &format!("{name}, run {}", run.number))) }
+                    td.name { (self.instance_link(stack, &run.task_id, &run_name(stack, name, run))) }
                     td { (run_status(run.state())) }
                     td.reason { (self.run_tasks(stack, name, run)) (run.reason) }
                     td.n { (self.ago(wall(run.start_time))) }

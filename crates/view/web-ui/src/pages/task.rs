@@ -187,6 +187,7 @@ impl PageContext {
             dl.facts {
                 (id_fact(task.spec.id.as_str()))
                 @match self.view.state.stack_of(&task.framework) {
+                    Some(stack) if stack.is_detached_run => (fact("Job", stack_link(&stack.name))),
                     Some(stack) => (fact("Stack", stack_link(&stack.name))),
                     None => (fact("Framework", self.framework_link(&task.framework))),
                 }

@@ -281,6 +281,7 @@ impl Browser {
             Route::Section(section) => Content::Section(section),
             Route::Agent(name) => Content::Agent(name),
             Route::Stack(name) => Content::Stack(name),
+            Route::Job(stack, job) => Content::Job(stack, job),
             Route::Framework(id) => Content::Framework(id, Ok(Explanation::default())),
             Route::Task(address) => {
                 task(address).map_or_else(Content::Problem, |it| Content::Task(it.into(), Ok(content)))

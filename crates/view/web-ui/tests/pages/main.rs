@@ -212,7 +212,7 @@ fn members_of_a_team_can_tear_down_its_frameworks() {
         may_use_agent_network: false,
         may_borrow: false,
     };
-    let rights = Rights { teams: vec![team], read_access: None };
+    let rights = Rights { teams: vec![team], read_access: None, unix_user: None };
     for (role, may_tear_down) in [("web", true), ("batch", false)] {
         let mut cluster = Cluster::new();
         cluster.framework("bob", "u", role);

@@ -28,7 +28,13 @@ pub(crate) fn order(cluster: &Cluster, names: &[&str]) -> OfferOrder {
         let framework =
             cluster.state.frameworks().find(|framework| *framework.spec.name == **name).expect("known");
         let role = framework.spec.roles.first().expect("it has a role").clone();
-        QueuedClient { framework: framework.id.clone(), role, since: Millis::ZERO, is_starving: true }
+        QueuedClient {
+            framework: framework.id.clone(),
+            role,
+            since: Millis::ZERO,
+            is_starving: true,
+            expected_start: None,
+        }
     }))
 }
 
@@ -162,7 +168,7 @@ fn a_job_says_when_the_free_room_is_held_for_other_work() {
 
         let entry = entries(&browser(&shop.cluster, None, &["shop"])).remove(0);
         for reason in [entry.reason, shop.web().slots.remove(0).reason] {
-            assert_eq!(reason.contains("held for other work"), is_held, "{reason}");
+            assert_eq!(reason.contains("held for large until it starts"), is_held, "{reason}");
         }
     }
 }
@@ -211,7 +217,8 @@ fn a_team_learns_its_positions_but_no_hidden_names() {
         may_borrow: false,
     };
     let acls = Acls { permissive: false, lists: Default::default() };
-    let permissions = acls.permissions_with(Some("ann"), Rights { teams: vec![team], read_access: None });
+    let permissions =
+        acls.permissions_with(Some("ann"), Rights { teams: vec![team], read_access: None, unix_user: None });
     let browser = browser(&cluster, Some(permissions), &["a", "secret-job", "c"]);
 
     assert_eq!(lines(&browser), ["1 a room: tasks of other teams", "3 c room: another team"]);

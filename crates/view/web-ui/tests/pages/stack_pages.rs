@@ -120,7 +120,7 @@ fn very_long_revisions_are_printed_but_not_compared() {
 #[test]
 fn only_users_who_see_the_variables_of_tasks_read_definitions() {
     let shop = three_revisions();
-    let read_only = Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster) };
+    let read_only = Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster), unix_user: None };
     let read_only =
         Acls { permissive: false, lists: Default::default() }.permissions_with(Some("eve"), read_only);
     for (permissions, may_read) in [
@@ -273,8 +273,27 @@ fn the_output_of_a_service_has_its_crashed_instances_newest_first() {
 fn the_overview_lists_stacks_but_no_detached_runs() {
     for is_detached_run in [false, true] {
         let html = Shop::new(job(None), is_detached_run).cluster.browser(None).open("/").html;
-        assert_eq!(html.contains("href=\"/ui/stacks/shop\""), !is_detached_run);
+        assert_eq!(html.contains("<h2>Stacks</h2>"), !is_detached_run);
+        assert_eq!(html.contains("<h2>Queue</h2>"), is_detached_run);
+        assert_eq!(html.contains("Job shop was submitted"), is_detached_run);
     }
+}
+
+#[test]
+fn a_job_has_its_own_list_and_page_with_stop_and_retry() {
+    let mut shop = Shop::new(job(None), true);
+    let open = |shop: &Shop, path| shop.cluster.browser(None).open(path).html;
+    assert!(open(&shop, "/ui/jobs").contains("href=\"/ui/jobs/shop\""));
+    assert!(!open(&shop, "/ui/stacks").contains("href=\"/ui/stacks/shop\""));
+
+    let page = open(&shop, "/ui/jobs/shop");
+    for text in ["0 of 1 finished", "waits for an offer", "/ui/jobs/shop/web/stop"] {
+        assert!(page.contains(text), "{text}: {page}");
+    }
+    assert!(!page.contains("Revision") && !page.contains("/retry"));
+
+    shop.change(StackChange::StopRuns("web".into(), None));
+    assert!(open(&shop, "/ui/jobs/shop").contains("/ui/jobs/shop/web/retry"));
 }
 
 #[test]

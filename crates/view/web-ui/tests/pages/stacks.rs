@@ -106,7 +106,10 @@ impl Shop {
             offers: Some(OfferRequest::Revive(0, Default::default(), None, None)),
             ..Default::default()
         });
-        shop.act([BeginRollout]);
+        // The run of a detached one has started already.
+        if !is_detached_run {
+            shop.act([BeginRollout]);
+        }
         shop
     }
 
@@ -200,7 +203,7 @@ impl Shop {
         let view = self.view_after(seconds);
         let mut codes = codes(&view, &healthy());
         codes.retain(|code| *code != Code::AgentsUnreachable);
-        assert_eq!(codes, view.stacks()[0].problems().collect::<Vec<_>>());
+        assert_eq!(codes, view.stacks().next().unwrap().problems().collect::<Vec<_>>());
         codes
     }
 
@@ -372,7 +375,7 @@ fn a_crash_loop_is_a_problem_until_an_instance_is_stable() {
     assert_eq!(slot.task_id, second.as_str());
     shop.launch(Some(true));
     assert_eq!(shop.problems_after(9), MISSING);
-    assert_eq!(shop.view_after(9).stacks()[0].ready_and_desired(), (1, 1));
+    assert_eq!(shop.view_after(9).stacks().next().unwrap().ready_and_desired(), (1, 1));
     assert_contains(&shop.cluster.browser(None).open("/ui/stacks/shop").html, "has 1 unstable instance");
     assert_eq!(shop.problems_after(10), []);
 }
@@ -389,8 +392,8 @@ fn a_service_is_down_from_a_minute_after_its_last_ready_instance_until_the_next_
     assert_eq!(shop.problems_after(59), []);
     assert_eq!(shop.problems_after(60), [Code::ServiceDown]);
     let view = shop.view_after(60);
-    assert_eq!(view.stacks()[0].state, StackState::Down);
-    let (name, outage) = view.stacks()[0].down_services().next().unwrap();
+    assert_eq!(view.stacks().next().unwrap().state, StackState::Down);
+    let (name, outage) = view.stacks().next().unwrap().down_services().next().unwrap();
     assert_eq!((name, outage.began), ("web", NOW));
 
     shop.report(&second, Some(true));
@@ -412,7 +415,7 @@ fn a_good_moment_neither_resets_nor_ends_an_outage() {
 
     report_at(&mut shop, 110, true);
     let view = shop.view_after(169);
-    assert_eq!(view.stacks()[0].state, StackState::Degraded);
+    assert_eq!(view.stacks().next().unwrap().state, StackState::Degraded);
     assert_eq!(view.problems(&healthy())[0].cause, "Service shop/web was down for 100 s");
     assert_eq!(shop.problems_after(170), []);
 }
@@ -499,7 +502,9 @@ fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
             let request = ListRequest { kind: Kind::Stack.into(), all, ..Default::default() };
             shop.view_after(0).list(&request, &healthy()).unwrap().stacks.len()
         };
-        shop.act([StartRun(None)]);
+        if !is_detached_run {
+            shop.act([StartRun(None)]);
+        }
         shop.expect(StackState::Queued, Rollout::Updating, &[]);
         assert_eq!(listed(&shop, false), 1);
         shop.act([EndRun(1, RunState::Failed, "boom".into()), FailRollout("boom".into())]);
@@ -520,7 +525,6 @@ fn a_detached_run_has_no_problems_and_leaves_the_list_at_its_end() {
 #[test]
 fn a_detached_run_that_a_restore_has_paused_is_a_problem() {
     let mut shop = Shop::new(job(None), true);
-    shop.act([StartRun(None)]);
     shop.change(StackChange::Pause(Pause::Restore));
     assert_eq!(shop.problems_after(0), [Code::StackPaused]);
     assert_eq!(shop.view_after(0).problems(&healthy())[0].remedy, "Run `mesarch stack resume shop`");
@@ -546,7 +550,7 @@ fn a_job_that_the_backup_lacks_has_lost_its_queued_tasks() {
 #[test]
 fn a_queued_task_no_longer_waits_after_a_restore() {
     let mut shop = Shop::new(job(None), true);
-    shop.act([StartRun(None), SetWait(SlotId::of_task(1, 0), Some(WaitReason::Resources))]);
+    shop.act([SetWait(SlotId::of_task(1, 0), Some(WaitReason::Resources))]);
     let _dropped = shop.cluster.state.drop_outdated_requests();
 
     let slot = shop.web().slots.remove(0);
@@ -951,8 +955,8 @@ fn a_full_leader_is_the_reason_for_an_empty_slot() {
     shop.crash(&task);
     let health = mesarch_cluster_view::AgentHealth { leader_has_shortage: true, ..Default::default() };
     let view = view_at(&shop.cluster, NOW, &health);
-    assert_eq!(view.stacks()[0].problems().collect::<Vec<_>>(), MISSING);
-    let stack = view.stack_details(&view.stacks()[0]);
+    assert_eq!(view.stacks().next().unwrap().problems().collect::<Vec<_>>(), MISSING);
+    let stack = view.stack_details(view.stacks().next().unwrap());
     assert_eq!(stack.state(), StackState::Degraded);
     for text in [&stack.reason, &stack.services[0].slots[0].reason] {
         assert_contains(text, "disk space");

@@ -8,6 +8,7 @@ use std::{
 use mesarch_types::{CommandStamp, FrameworkId, Millis, Role, text::service_of_one_off};
 
 use crate::{
+    LEVEL_2,
     apply_context::ApplyContext,
     change::Change,
     command::{ChangeStack, FrameworkSpec, StackChange},
@@ -84,7 +85,7 @@ impl ApplyContext<'_> {
         let is_deploy = matches!(c.change, StackChange::Create { .. } | StackChange::Deploy(_));
         let may_grow = match &c.change {
             StackChange::Scale(..) | StackChange::Resume | StackChange::RunOnce(_) => true,
-            StackChange::RunJob(request) => request.changes_task(),
+            StackChange::RunJob(request) => request.changes_task() || request.memory.is_some(),
             change => change.revision().is_some(),
         };
         match c.change {
@@ -118,6 +119,9 @@ impl ApplyContext<'_> {
             }
         }
 
+        if is_new && stack.is_detached_run && self.state.level() >= LEVEL_2 {
+            self.start_detached_run(&mut stack)?;
+        }
         if let Some(before) = self.state.stack(&stack.name) {
             stack.check_no_start_beside_one_off(before)?;
         }
@@ -228,6 +232,8 @@ impl ApplyContext<'_> {
             unanswered: BTreeMap::new(),
             since_backup: None,
             inherited: BTreeSet::new(),
+            awaited: BTreeSet::new(),
+            successors: BTreeSet::new(),
         })
     }
 }
@@ -289,7 +295,7 @@ impl Stack {
     }
 
     /// Returns the number of the revision, which is that of the newest one if they are equal.
-    fn add_revision(&mut self, at: CommandStamp, revision: Revision) -> u32 {
+    pub(super) fn add_revision(&mut self, at: CommandStamp, revision: Revision) -> u32 {
         if self.revisions.values().next_back().is_none_or(|newest| newest.services != revision.services) {
             let number = self.revision().saturating_add(1);
             self.record_progress(at, "", &format!("revision {number} ({})", revision.description));
@@ -444,6 +450,9 @@ impl Stack {
         }
 
         let job = job.to_owned();
+        if let Some(memory) = request.memory {
+            self.set_memory(at, &job, memory).ok_or_else(|| StackError::NotRolledOut(job.clone()))?;
+        }
         self.start_requested_run(at, &job, request, inherited).ok_or(StackError::NotRolledOut(job))
     }
 

@@ -13,6 +13,8 @@ use mesarch_types::{AgentId, CommandStamp, FrameworkId, Millis, Reason, TaskStat
 use prost::Message;
 
 use super::{interruptions, runs::container_of};
+use crate::LEVEL_2;
+use crate::model::stack::TaskUse;
 use crate::{
     apply_context::ApplyContext,
     change::Change,
@@ -403,7 +405,9 @@ impl Stack {
         let tried = slot.tried_agents();
         let is_untried = tried.len() < TRIED_AGENTS_MAX && !tried.contains(&task.agent);
         let seeks_path = is_untried && refusal == Some(MountRefusal::NotOnAgent);
-        let tried_agents = if instance.has_run { Vec::new() } else { with_latest(tried, &task.agent) };
+        let is_tracked_attempt = is_job && level >= LEVEL_2;
+        let blames_agent = !instance.has_run || is_tracked_attempt;
+        let tried_agents = if blames_agent { with_latest(tried, &task.agent) } else { Vec::new() };
         slot.last_end = Some(InstanceEnd {
             task: id.clone(),
             agent: task.agent.clone(),
@@ -416,6 +420,7 @@ impl Stack {
             refusal,
             container: container_of(task),
             is_given_up: false,
+            usage: if is_tracked_attempt { use_of(at, &instance, task) } else { None },
         });
         if is_in_gang {
             slot.place = None;
@@ -425,6 +430,9 @@ impl Stack {
         let event = if !counts || is_preemption || retirement == Some(StopReason::GangStopped) {
             Some((EventKind::Ended, format!("stopped: {message}")))
         } else {
+            if is_tracked_attempt && let Some(run) = service.run_mut(instance.slot.run) {
+                run.tasks.count_attempt(&task.agent, task.state == TaskState::Finished);
+            }
             service.count_result(&spec, &instance, task, &message)
         };
         self.advance_job(name, &[instance.slot]);
@@ -532,6 +540,16 @@ fn mount_refusal(task: &Task) -> Option<MountRefusal> {
         EndCause::DataMismatch => Some(MountRefusal::Mismatch),
         EndCause::Unspecified | EndCause::Interrupted => None,
     }
+}
+
+/// Returns the use of an instance that has just ended; `None` if its program has not run.
+fn use_of(at: CommandStamp, instance: &Instance, task: &Task) -> Option<TaskUse> {
+    let report = InstanceReport::of_status(&task.statuses.last()?.status);
+    Some(TaskUse {
+        duration: at.now.saturating_sub(instance.started_at?),
+        cpu_time: Millis(report.cpu_time_ms),
+        peak_memory_bytes: report.peak_memory_bytes,
+    })
 }
 
 /// Puts an agent at the end of the agents that a slot has tried.

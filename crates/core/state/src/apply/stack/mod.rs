@@ -5,6 +5,7 @@
 mod anonymous;
 mod change;
 mod consent;
+mod detached_runs;
 mod gangs;
 mod instances;
 mod interruptions;
@@ -55,6 +56,7 @@ impl ApplyContext<'_> {
     fn put_stack(&mut self, mut stack: Stack) {
         self.settle_anonymous_volumes(&mut stack);
         stack.advance_runs();
+        self.release_successors(&mut stack);
         stack.track_outages(self.at, self.state.level());
         self.state.record_peak_charges(&mut stack);
         stack.version = self.epoch();
@@ -219,6 +221,7 @@ impl Stack {
         run.state = state;
         run.reason = reason.to_owned();
         run.end_time = Some(at.wall);
+        run.tasks.failures_left.clear();
         let mut unfinished = service.slots.iter().filter(|(id, slot)| id.run == number && !slot.is_complete);
         if let Some((_, failure)) = run.tasks.first_failure() {
             run.last_task = Some(failure.task.clone());

@@ -65,10 +65,17 @@ impl Stack {
         Some(())
     }
 
-    /// Returns true if the newest revision has a service, or a job that depends on this one.
-    pub(super) fn has_service_or_dependent_of(&self, job: &str) -> bool {
+    /// Returns true if the newest revision has a service. Its jobs then have deadlines.
+    pub fn has_service(&self) -> bool {
         let mut deployed = self.services.keys().filter_map(|name| self.spec(name, self.revision()));
-        deployed.any(|other| other.job.is_none() || other.depends_on.contains_key(job))
+        deployed.any(|spec| spec.job.is_none())
+    }
+
+    /// Returns true if a deploy has more to finish after a job. At feature level 1, other jobs count too.
+    pub(super) fn is_delayed_by(&self, job: &str, level: u32) -> bool {
+        let mut deployed = self.services.keys().filter_map(|name| self.spec(name, self.revision()));
+        self.has_service()
+            || (level < crate::LEVEL_2 && deployed.any(|other| other.depends_on.contains_key(job)))
     }
 
     /// Returns the tasks of a run that repeats what has not succeeded in the last one.
@@ -123,6 +130,7 @@ impl Stack {
             refusal: None,
             container: container_of(task),
             is_given_up: true,
+            usage: None,
         });
         Some(())
     }
@@ -169,6 +177,7 @@ impl Service {
             container: end.container.clone(),
             message: end.message.clone(),
             is_given_up: end.is_given_up,
+            usage: end.usage,
         };
         self.run_mut(id.run)?.tasks.record(id.index(), at, result);
         self.slots.remove(&id);

@@ -174,7 +174,7 @@ impl ApplyContext<'_> {
                 }
                 require(service.active_runs().count() < ACTIVE_RUNS_MAX, "too many runs are active")?;
                 let number = stack.start_run(at, name, scheduled, None).ok_or(UNKNOWN)?;
-                let delays_deploy = scheduled.is_none() && stack.has_service_or_dependent_of(name);
+                let delays_deploy = scheduled.is_none() && stack.is_delayed_by(name, self.state.level());
                 let run = stack.service_mut(name).and_then(|job| job.run_mut(number)).ok_or(UNKNOWN)?;
                 run.delays_deploy = delays_deploy;
             }
@@ -555,7 +555,7 @@ impl Stack {
         is_unwanted || is_duplicate || cannot_move || (keeps_slot && keeps_enough_ready())
     }
 
-    fn begin_rollout(&mut self, at: CommandStamp, name: &str) -> Option<()> {
+    pub(super) fn begin_rollout(&mut self, at: CommandStamp, name: &str) -> Option<()> {
         let service = self.services.get(name)?;
         let revision = service.next?;
         let old = service.revision.and_then(|old| self.spec(name, old)).cloned();

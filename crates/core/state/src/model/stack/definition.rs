@@ -44,6 +44,10 @@ pub struct Revision {
     /// not run again.
     #[n(6)]
     pub is_rollback: bool,
+    /// The detached runs that must have succeeded before this one starts. Needs feature level 2.
+    #[cbor(n(7), default, skip_if = "cbor::is_default")]
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub after: BTreeSet<String>,
 }
 
 /// Definition of a service or job.

@@ -41,7 +41,7 @@ pub use definition::{
 pub use outage::Outage;
 pub(crate) use removed::RemovedStack;
 pub use run_request::RunRequest;
-pub use run_tasks::{RunTasks, TaskResult};
+pub use run_tasks::{RunTasks, TaskResult, TaskUse};
 pub use service::{
     Instance, InstanceEnd, LastImage, Phase, Place, Rollout, Run, RunState, Service, Slot, SlotId,
     StopReason, WaitReason,
@@ -146,6 +146,12 @@ pub struct Stack {
     /// The data of the removed stack with this name. It exists before any instance of this stack has run.
     #[cbor(n(20), default, skip_if = "cbor::is_default")]
     pub inherited: BTreeSet<VolumeId>,
+    /// The runs in [`Revision::after`] that have not succeeded yet. No task starts while there are any.
+    #[cbor(n(21), default, skip_if = "cbor::is_default")]
+    pub awaited: BTreeSet<String>,
+    /// The detached runs that await this one. A later stack with this name therefore ends no wait.
+    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    pub successors: BTreeSet<String>,
 }
 
 /// Identifies a slot in the cluster: the names of its stack and of its service, and its id.

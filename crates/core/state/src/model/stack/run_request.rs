@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mesarch_proto::mesos::v1::{CommandInfo, Environment, TaskInfo};
-use mesarch_types::cbor;
+use mesarch_types::{Scalar, cbor};
 use minicbor::{Decode, Encode};
 use prost::{DecodeError, Message};
 use serde::Serialize;
@@ -26,6 +26,10 @@ pub struct RunRequest {
     #[cbor(n(3), default, skip_if = "cbor::is_default")]
     #[serde(skip_serializing_if = "cbor::is_default")]
     pub only_failed: bool,
+    /// The memory of each task from now on, in MB. Only for a detached run. Needs feature level 2.
+    #[n(4)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub memory: Option<Scalar>,
 }
 
 impl From<&str> for RunRequest {
@@ -45,6 +49,8 @@ impl RunRequest {
         let variables = Environment::decode(self.environment.clone()).unwrap_or_default().variables;
         let mut words = vec![self.service.as_str()];
         words.extend(self.only_failed.then_some("--failed"));
+        let memory = self.memory.map(|megabytes| format!("--mem {megabytes}"));
+        words.extend(memory.as_deref());
         words.extend(variables.iter().flat_map(|variable| ["-e", variable.name.as_str()]));
         words.extend((!self.command.is_empty()).then_some("--"));
         words.extend(self.command.iter().map(String::as_str));
@@ -89,7 +95,7 @@ mod tests {
             service: "web".into(),
             command: vec!["echo".into(), "a\nb".into()],
             environment: Environment { variables: vec![day] }.encode_to_vec().into(),
-            only_failed: false,
+            ..RunRequest::default()
         };
         assert_eq!(request.summary(), "web -e DAY -- echo a b");
         assert_eq!(RunRequest::from("report").summary(), "report");

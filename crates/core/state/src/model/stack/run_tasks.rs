@@ -4,7 +4,7 @@
 //! index that the run has not reached. Then it has a slot, in which its attempts run. At last it is a
 //! [`TaskResult`]. The cost of a decision or of a status update thus depends only on the active tasks.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use imbl::OrdMap;
 use mesarch_types::{AgentId, Millis, TaskId, cbor};
@@ -12,6 +12,11 @@ use minicbor::{Decode, Encode};
 
 /// Maximum length of the message in a result, in bytes. The first failure of a run keeps its whole message.
 const MESSAGE_BYTES_MAX: usize = 100;
+/// Number of failures in a row after which a run leaves an agent on which no task has succeeded.
+const FAILURES_ON_NEW_AGENT: u8 = 3;
+/// The same after a success there. It is higher, because a large run with some bad inputs has many short
+/// series of failures.
+const FAILURES_ON_PROVEN_AGENT: u8 = 10;
 
 /// The progress and the results of a run.
 #[derive(Clone, Debug, Default, PartialEq, Encode, Decode)]
@@ -46,6 +51,24 @@ pub struct RunTasks {
     /// Index of the task that has stopped the gang's last attempt. The next launch clears it.
     #[n(21)]
     pub stopped_by: Option<u32>,
+    /// For each agent of an ended attempt, the number of further failures after which the run leaves it.
+    /// Empty before feature level 2, and after the run.
+    #[cbor(n(22), default, skip_if = "cbor::is_default")]
+    pub(crate) failures_left: BTreeMap<AgentId, u8>,
+}
+
+/// The use of one attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct TaskUse {
+    /// Time for which the program has run.
+    #[n(0)]
+    pub duration: Millis,
+    /// 0 if the agent has not reported it.
+    #[n(1)]
+    pub cpu_time: Millis,
+    /// 0 if the agent has not reported it.
+    #[n(2)]
+    pub peak_memory_bytes: u64,
 }
 
 /// The end of a task. It locates the sandbox of the last attempt without the framework's history.
@@ -75,6 +98,9 @@ pub struct TaskResult {
     /// True if the last instance was given up on an unreachable agent.
     #[cbor(n(7), default, skip_if = "cbor::is_default")]
     pub is_given_up: bool,
+    /// The use of the last instance; `None` if its program has not run, and before feature level 2.
+    #[n(8)]
+    pub usage: Option<TaskUse>,
 }
 
 impl RunTasks {
@@ -111,6 +137,22 @@ impl RunTasks {
     pub fn first_failure(&self) -> Option<(u32, &TaskResult)> {
         let index = self.first_failed?;
         Some((index, &**self.results.get(&index)?))
+    }
+
+    /// Returns true if the tasks keep failing on an agent, while some have succeeded.
+    pub fn keep_failing_on(&self, agent: &AgentId) -> bool {
+        self.succeeded > 0 && self.failures_left.get(agent) == Some(&0)
+    }
+
+    /// Returns true if [`Self::keep_failing_on`] holds for any agent.
+    pub fn keep_failing_somewhere(&self) -> bool {
+        self.succeeded > 0 && self.failures_left.values().any(|left| *left == 0)
+    }
+
+    /// Counts the end of an attempt for its agent.
+    pub(crate) fn count_attempt(&mut self, agent: &AgentId, has_succeeded: bool) {
+        let left = self.failures_left.entry(agent.clone()).or_insert(FAILURES_ON_NEW_AGENT);
+        *left = if has_succeeded { FAILURES_ON_PROVEN_AGENT } else { left.saturating_sub(1) };
     }
 
     /// Takes the index of the next task that needs a slot.

@@ -248,7 +248,7 @@ impl Slot {
         if self.failures > 0 { self.last_end.as_ref() } else { None }
     }
 
-    /// The agents that could not start the program since it last ran, the latest last.
+    /// The agents that the slot has tried in vain, the latest last; see [`InstanceEnd::tried_agents`].
     pub fn tried_agents(&self) -> &[AgentId] {
         match self.last_failure() {
             Some(end) => &end.tried_agents,
@@ -307,7 +307,8 @@ pub struct InstanceEnd {
     /// False if the agent has not started the program.
     #[n(5)]
     pub has_run: bool,
-    /// The agents of the slot's consecutive failed starts up to this one, the latest last.
+    /// The agents of the slot's consecutive failed starts up to this one, the latest last. From feature level
+    /// 2, a job also counts the attempts whose program has run.
     #[n(6)]
     pub tried_agents: Vec<AgentId>,
     /// True if the agent lacks a path of the instance, and was tried for the first time.
@@ -322,6 +323,9 @@ pub struct InstanceEnd {
     /// True if the instance was given up on an unreachable agent.
     #[cbor(n(13), default, skip_if = "cbor::is_default")]
     pub is_given_up: bool,
+    /// The use of a job's instance whose program has run, from feature level 2.
+    #[n(14)]
+    pub usage: Option<super::TaskUse>,
 }
 
 /// The task in a slot.
@@ -491,7 +495,7 @@ pub struct Run {
     /// The progress and the results.
     #[n(10)]
     pub tasks: RunTasks,
-    /// True if a deploy has started the run, and has more to finish than jobs that are independent of it.
+    /// True if the deploy of a stack with a service has started the run.
     /// The run then has deadlines. Later deploys do not change this.
     #[n(11)]
     pub delays_deploy: bool,

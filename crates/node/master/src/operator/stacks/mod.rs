@@ -9,7 +9,7 @@ mod tags;
 mod volume_list;
 mod volumes;
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use mesarch_proto::{
     cluster::{Consent, StackPlan},
@@ -199,9 +199,20 @@ impl Operator<'_> {
             .filter_map(|(_, port)| port.parse().ok());
         let listeners = [self.server.options.dns_listen, self.server.options.zookeeper_listen];
 
+        // Every member can change a deployed stack, so only the job of `mesarch run` has its user's account.
+        let is_run = match &request.change {
+            Some(Change::Deploy(definition)) => definition.is_run,
+            _ => published.state.stack(&request.stack).is_some_and(|stack| stack.is_detached_run),
+        };
+        let permissions = if is_run {
+            caller.permissions.clone()
+        } else {
+            Arc::new(caller.permissions.without_unix_user())
+        };
+
         let translator = Translator {
             master_ports: ports.chain(listeners.iter().flatten().map(|address| address.port())).collect(),
-            permissions: caller.permissions.clone(),
+            permissions,
             author: caller.name().to_owned(),
             ring: self.server.keys.ring(published.state.security()),
             wall: wall_now(),

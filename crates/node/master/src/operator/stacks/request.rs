@@ -14,7 +14,7 @@ use mesarch_proto::{
 };
 use mesarch_services_core::{
     Simulation, UserNamespaces, carry_over, compile, framework_spec, is_memory_limited, is_stack_name,
-    make_preemptible, overfull_networks, replica_warnings, reserve_memory_limit,
+    make_preemptible, overfull_networks, replica_warnings, reserve_memory_limit, run_warnings,
 };
 use mesarch_state::{
     Command, Outcome, Published, State, Viewer,
@@ -46,6 +46,8 @@ use crate::{
 
 /// Maximum length of an idempotency key, in bytes.
 const KEY_BYTES_MAX: usize = 64;
+/// Maximum number of runs for which a new one waits.
+const AWAITED_RUNS_MAX: usize = 100;
 /// Maximum size of the stored secrets that one definition copies, in bytes. Few bytes of a request can name
 /// many of them.
 const COPIED_BYTES_MAX: usize = 1 << 20;
@@ -189,12 +191,19 @@ impl Translator {
             command.allow.extend(names.filter(|name| allow.contains(name)));
         }
 
-        let warnings = self.warnings(&command, &missing);
+        let warnings = self.warnings(&command, &owner, &missing);
         Ok(Prepared::Command { command: Box::new(command), missing, warnings })
     }
 
     /// Returns the warnings about a command, as if it had the `missing` consents.
-    fn warnings(&self, command: &ChangeStack, missing: &[Consent]) -> Vec<String> {
+    fn warnings(&self, command: &ChangeStack, owner: &Owner, missing: &[Consent]) -> Vec<String> {
+        if let StackChange::Create { revision, is_detached_run: true, .. } = &command.change {
+            return revision
+                .services
+                .values()
+                .flat_map(|spec| run_warnings(self.state(), &owner.role, spec))
+                .collect();
+        }
         if !command.change.may_need_consent() {
             return Vec::new();
         }
@@ -420,6 +429,14 @@ impl Translator {
             Change::RunJob(run) if !run.command.is_empty() => {
                 return Err(invalid("command: a run of a job has the job's command; use `run_once`").into());
             }
+            Change::RunJob(run) if run.memory_mb.is_some() && !stack.is_detached_run => {
+                return Err(
+                    invalid("memory_mb: a deployed job has the memory of its file; change that").into()
+                );
+            }
+            Change::RunOnce(run) if run.memory_mb.is_some() => {
+                return Err(invalid("memory_mb: a command has the memory of its service").into());
+            }
             Change::RunJob(run) => StackChange::RunJob(run_request(run, &owner.framework, &self.ring)?),
             Change::RunOnce(run) if run.only_failed => {
                 return Err(invalid("only_failed: a command has no earlier run; use `run_job`").into());
@@ -554,7 +571,29 @@ impl Translator {
         self.bind_links(&mut services)?;
         UserNamespaces { state: self.state(), stack: stack_name, role: &owner.role }.choose(&mut services);
         carry_over(stack, &mut services, &self.tags.pulled);
-        Ok(self.revision(stack, "deploy", services, copied.names))
+        Ok(Revision {
+            after: self.awaited_runs(definition)?,
+            ..self.revision(stack, "deploy", services, copied.names)
+        })
+    }
+
+    /// Checks that the caller sees the runs for which a new one waits.
+    fn awaited_runs(&self, definition: &Definition) -> Result<BTreeSet<String>, ApiError> {
+        if !definition.after.is_empty() && !definition.is_run {
+            return Err(invalid("after: needs `is_run`; deployed jobs have `depends_on`").into());
+        }
+        if definition.after.len() > AWAITED_RUNS_MAX {
+            return Err(invalid(format!("after: at most {AWAITED_RUNS_MAX} jobs are allowed")).into());
+        }
+
+        for name in &definition.after {
+            let run = self.state().stack(name).filter(|stack| stack.is_detached_run);
+            let framework = run.and_then(|run| self.state().framework(&run.framework));
+            if !framework.is_some_and(|framework| Viewer(&self.permissions).sees_framework(framework)) {
+                return Err(ApiError::NotFound(format!("after: {name:.64} is no job of `mesarch run`")));
+            }
+        }
+        Ok(definition.after.iter().cloned().collect())
     }
 
     /// Gives each link the present role of its stack.

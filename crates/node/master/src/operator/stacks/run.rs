@@ -9,7 +9,7 @@ use mesarch_proto::{
     stack::Run,
 };
 use mesarch_state::model::stack::RunRequest;
-use mesarch_types::FrameworkId;
+use mesarch_types::{FrameworkId, Scalar};
 use prost::Message;
 
 use super::request::check_name;
@@ -22,6 +22,8 @@ use crate::{
 const RUN_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of its variables.
 const VARIABLES_MAX: usize = 64;
+/// Maximum memory of a task, in MB.
+const MEMORY_MB_MAX: f64 = 1e9;
 /// Beginnings of the variables that masters and agents set. One of them confines the containers of teams.
 const RESERVED_PREFIXES: [&str; 2] = ["MESARCH_", "MESOS_"];
 
@@ -42,6 +44,7 @@ pub(super) fn run_request(run: Run, framework: &FrameworkId, ring: &KeyRing) -> 
         command: run.command,
         environment: environment.encode_to_vec().into(),
         only_failed: run.only_failed,
+        memory: run.memory_mb.and_then(Scalar::from_f64),
     })
 }
 
@@ -70,6 +73,9 @@ fn check_run(run: &Run) -> Result<(), String> {
         return Err(format!("variables: {} exceed the limit of {VARIABLES_MAX}", run.variables.len()));
     }
 
+    if run.memory_mb.is_some_and(|megabytes| !(1.0..=MEMORY_MB_MAX).contains(&megabytes)) {
+        return Err(format!("memory_mb: must be from 1 to {MEMORY_MB_MAX}"));
+    }
     if run.command.first().is_some_and(String::is_empty) {
         return Err("command: the first word must not be empty".to_owned());
     }
@@ -100,7 +106,7 @@ mod tests {
             service: "web".into(),
             command: vec![word.into()],
             variables: [(name.into(), value.into())].into(),
-            only_failed: false,
+            ..Run::default()
         };
         assert_eq!(check_run(&run("ls", "DAY", "")), Ok(()));
         let variables = (0..=VARIABLES_MAX).map(|number| (format!("V{number}"), String::new())).collect();
@@ -113,6 +119,7 @@ mod tests {
             (run("ls", "MESARCH_TEAM", ""), "reserved"),
             (run("ls", "MESOS_SANDBOX", ""), "reserved"),
             (run("ls", "DAY", &"x".repeat(RUN_BYTES_MAX)), "bytes exceed"),
+            (Run { memory_mb: Some(f64::NAN), ..run("ls", "DAY", "") }, "memory_mb"),
             (Run { variables, ..run("ls", "DAY", "") }, "65 exceed"),
         ] {
             assert!(check_run(&run).is_err_and(|error| error.contains(expected)), "{expected}");

@@ -390,7 +390,7 @@ fn member(permissive: bool) -> Caller {
         may_borrow: false,
     }];
     ann(&Acls { permissive, ..Acls::default() }
-        .permissions_with(Some("ann"), Rights { teams, read_access: None }))
+        .permissions_with(Some("ann"), Rights { teams, read_access: None, unix_user: None }))
 }
 
 #[test]
@@ -432,7 +432,8 @@ fn the_permission_for_the_network_of_the_agent_covers_images_only_without_docker
             may_borrow: false,
         };
         let acls = Acls { permissive: false, ..Acls::default() };
-        let permissions = acls.permissions_with(Some("ann"), Rights { teams: vec![team], read_access: None });
+        let permissions = acls
+            .permissions_with(Some("ann"), Rights { teams: vec![team], read_access: None, unix_user: None });
         let task = task_with(json!({"command": {}, "container": container}));
         check_task(&permissions, "www", &"shop".into(), &task)
     };

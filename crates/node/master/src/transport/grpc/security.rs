@@ -150,6 +150,7 @@ impl Security for Service {
                 read_access: read_access(user.read_access).into(),
                 ttl_ms: None,
                 inherits: false,
+                unix_user: security.unix_users.get(name).cloned().unwrap_or_default(),
             });
             Ok(ListUsersReply { users: users.collect() })
         })
@@ -218,6 +219,14 @@ impl Security for Service {
     async fn set_member(&self, request: Request<pb::SetMemberRequest>) -> Reply<Empty> {
         self.operate(request, async |operator, request| {
             operator.set_member(request.team, request.user, request.is_member).await.map(done)
+        })
+        .await
+    }
+
+    async fn set_unix_user(&self, request: Request<pb::SetUnixUserRequest>) -> Reply<Empty> {
+        self.operate(request, async |operator, request| {
+            let account = Some(request.unix_user).filter(|account| !account.is_empty());
+            operator.set_unix_user(request.user, account).await.map(done)
         })
         .await
     }

@@ -174,6 +174,7 @@ impl UiRequest<'_> {
             Route::Section(section) => Content::Section(section),
             Route::Agent(name) => Content::Agent(name),
             Route::Stack(name) => Content::Stack(name),
+            Route::Job(stack, job) => Content::Job(stack, job),
             Route::Framework(id) => {
                 let view = self.view().await?;
                 let explanation = self.explanation(&view, &id).await;
@@ -277,9 +278,11 @@ impl UiRequest<'_> {
             | Content::File(..)
             | Content::ServiceOutput(..) => None,
             Content::Confirmation(..) | Content::Problem(_) => None,
-            Content::Section(_) | Content::Agent(_) | Content::Stack(_) | Content::Revision(..) => {
-                Some(context.entity_tag(()))
-            }
+            Content::Section(_)
+            | Content::Agent(_)
+            | Content::Stack(_)
+            | Content::Job(..)
+            | Content::Revision(..) => Some(context.entity_tag(())),
             Content::Framework(_, explanation) => Some(context.entity_tag(explanation)),
         };
 

@@ -1,21 +1,21 @@
 //! A `mesarch run` that does not depend on this process: a stack with one job.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, bail};
 use mesarch_client::builders::framework;
 use mesarch_client::operator::Operator;
 use mesarch_client::v1::{TaskId, TaskStatus};
-use mesarch_proto::cluster::{Kind, ListRequest, Stack, StackService, Task, stack_run};
+use mesarch_proto::cluster::{Kind, ListRequest, Stack, Task, stack_run};
 use mesarch_proto::stack::{ChangeReply, Definition, Job, Service, StopRuns, Update, change_request::Change};
 use mesarch_types::RUN_LABEL;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use super::{Arguments, Placement, outcome};
+use super::{Arguments, Placement, outcome, task::Network};
 use crate::commands::stack::follower::{Follower, UNKNOWN_STATE, check_active};
-use crate::commands::stack::lookup::{is_ended_run, service_and_slot, service_of};
+use crate::commands::stack::lookup::{self, is_ended_run, service_and_slot, service_of};
 use crate::commands::stack::progress::Reasons;
 use crate::commands::stack::run::{FollowOptions, follow_run};
 use crate::duration::Span;
@@ -30,10 +30,6 @@ const JOB: &str = "task";
 const DEADLINE_MAX_MS: u64 = 366 * 86_400_000;
 /// Maximum number of characters of the task's name in the name of the stack.
 const NAME_CHARS_MAX: usize = 20;
-/// Maximum time for which `--detach` waits for the scheduler's first decision about an array, and about a
-/// single task. A job behind others in the queue may get none.
-const ARRAY_DECISION_WITHIN: Duration = Duration::from_secs(1);
-const TASK_DECISION_WITHIN: Duration = Duration::from_secs(5);
 
 /// Returns true if a stack is a detached run that has not ended, and whose tasks have this name.
 pub(crate) fn is_active_run(stack: &Stack, task_name: &str) -> bool {
@@ -52,7 +48,7 @@ pub(crate) async fn stop(operator: &Operator, stack: &str) -> Result<()> {
 }
 
 /// Describes the stack of a run.
-async fn definition(arguments: &Arguments) -> Result<Definition> {
+async fn definition(arguments: &Arguments, operator: &Operator) -> Result<Definition> {
     // Wrong flags are reported before any request.
     let mut builder = arguments.task.builder("")?;
     let placement = Placement::find(arguments).await?;
@@ -63,9 +59,16 @@ async fn definition(arguments: &Arguments) -> Result<Definition> {
     let deadline_ms =
         arguments.launch_timeout.map_or(DEADLINE_MAX_MS, |span| span.as_ms().min(DEADLINE_MAX_MS));
 
+    let mut after = Vec::new();
+    for name in &arguments.queue.after {
+        let (stack, _) = lookup::job(operator, name).await.context("--after")?;
+        after.push(stack.name);
+    }
+
+    let network = if arguments.queue.gang { Network::Host } else { Network::Bridge };
     let job = Service {
         name: JOB.to_owned(),
-        task: Some(arguments.task.template(builder, placement.needs_own_network && !arguments.queue.gang)),
+        task: Some(arguments.task.template(builder, network)),
         replicas: Some(arguments.tasks.into()),
         ports: arguments.task.port.iter().map(|port| port.of_stack()).collect(),
         // `--port` asks for a port of the agent.
@@ -88,13 +91,20 @@ async fn definition(arguments: &Arguments) -> Result<Definition> {
     };
 
     let user = placement.user.unwrap_or_else(|| framework("").user);
-    Ok(Definition { services: vec![job], role: placement.role, user, is_run: true, ..Definition::default() })
+    Ok(Definition {
+        services: vec![job],
+        role: placement.role,
+        user,
+        is_run: true,
+        after,
+        ..Definition::default()
+    })
 }
 
 /// Stores the job, and follows it unless the user detaches. Returns the exit status.
 pub(super) async fn submit(arguments: &Arguments) -> Result<u8> {
-    let definition = definition(arguments).await?;
     let operator = arguments.target.operator()?;
+    let definition = definition(arguments, &operator).await?;
     let name = stack_name(arguments.task.name());
     arguments.report(&format!(
         "running on the cluster at {}, as the job {name}",
@@ -102,6 +112,10 @@ pub(super) async fn submit(arguments: &Arguments) -> Result<u8> {
     ));
 
     let reply = operator.change_stack(&name, Change::Deploy(definition)).await?;
+    for warning in &reply.warnings {
+        eprint(&format!("warning: {warning}"));
+    }
+
     let mut follower = Follower::new(&operator, &name, reply.index);
     if !arguments.detach {
         arguments.report(&format!("Ctrl-C leaves the job running; `mesarch job stop {name}` stops it"));
@@ -115,17 +129,14 @@ pub(super) async fn submit(arguments: &Arguments) -> Result<u8> {
     arguments
         .report(&format!("`mesarch job wait {name}` follows it; see also `job status`, `logs` and `stop`"));
 
-    let limit = arguments.launch_timeout.map_or(Duration::MAX, |span| span.0);
-    let Ok(started) = timeout(limit, wait_for_start(arguments, follower)).await else {
+    let Some(limit) = arguments.launch_timeout else { return Ok(0) };
+    let Ok(started) = timeout(limit.0, wait_for_start(arguments, follower)).await else {
         if let Err(error) = stop(&operator, &name).await {
             eprint(&format!("{}; if tasks still run, `mesarch stack rm {name}` ends them", causes(&error)));
         }
         bail!("the tasks have not started within --launch-timeout");
     };
-    match started? {
-        Some(stack) => report(arguments, &operator, &stack).await,
-        None => Ok(0),
-    }
+    report(arguments, &operator, &started?).await
 }
 
 fn stack_name(task_name: &str) -> String {
@@ -136,28 +147,17 @@ fn stack_name(task_name: &str) -> String {
     ["run"].into_iter().chain(words).chain([&*random]).collect::<Vec<_>>().join("-")
 }
 
-/// Returns the stack when its tasks have started, or `None` if the command does not wait for that.
-async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Result<Option<Stack>> {
-    let submitted = Instant::now();
+/// Returns the stack when its tasks have started.
+async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Result<Stack> {
     let mut reasons = Reasons::default();
     loop {
         let stack = follower.next_existing().await?;
         let job = service_of(&stack, JOB)?;
-        if arguments.launch_timeout.is_none() && leaves_to_queue(job, arguments.tasks, submitted.elapsed()) {
-            // The reason may be that the job can never start, so --quiet does not hide it.
-            if let Some(slot) = job.slots.iter().find(|slot| slot.is_unplaceable)
-                && is_queued(job)
-            {
-                eprint(&format!("queued: {}", slot.reason));
-            }
-            return Ok(None);
-        }
-
         let counts = job.runs.first().and_then(|run| run.tasks).unwrap_or_default();
         let have_all_started = job.ready + counts.finished() >= u32::from(arguments.tasks);
         let has_run_ended = job.runs.iter().any(|run| run.end_time.is_some());
         if have_all_started || has_run_ended {
-            return Ok(Some(stack));
+            return Ok(stack);
         }
 
         check_active(&stack)?;
@@ -165,26 +165,6 @@ async fn wait_for_start(arguments: &Arguments, mut follower: Follower<'_>) -> Re
             arguments.report(&line);
         }
     }
-}
-
-fn is_queued(job: &StackService) -> bool {
-    job.runs.first().is_none_or(|run| run.state() == stack_run::State::Queued)
-}
-
-/// Returns true if `--detach` exits without a report about the start. A single task that has room is awaited,
-/// because it is often a server whose port the user needs.
-fn leaves_to_queue(job: &StackService, tasks: u16, waited: Duration) -> bool {
-    // Until the run exists, `job stop` would find nothing to stop.
-    if job.runs.is_empty() {
-        return false;
-    }
-    if job.slots.iter().any(|slot| slot.is_unplaceable) {
-        return true;
-    }
-    if tasks > 1 {
-        return !is_queued(job) || waited >= ARRAY_DECISION_WITHIN;
-    }
-    is_queued(job) && waited >= TASK_DECISION_WITHIN
 }
 
 /// Prints the states and ports of the tasks. Returns the status of the first one that has already failed.
@@ -237,17 +217,6 @@ async fn report(arguments: &Arguments, operator: &Operator, stack: &Stack) -> Re
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_job_is_left_to_the_queue_only_when_its_run_exists() {
-        use mesarch_proto::cluster::StackRun;
-        let run = StackRun { state: stack_run::State::Queued.into(), ..StackRun::default() };
-        let queued = StackService { runs: vec![run], ..StackService::default() };
-        for tasks in [1, 100] {
-            assert!(!leaves_to_queue(&StackService::default(), tasks, TASK_DECISION_WITHIN));
-            assert!(leaves_to_queue(&queued, tasks, TASK_DECISION_WITHIN));
-        }
-    }
 
     #[test]
     fn every_task_name_gives_a_dns_label() {

@@ -49,6 +49,8 @@ Examples:
   mesarch run --gpus 1 --disk 20G python3 train.py
   mesarch run --tasks 3 sh -c 'echo $MESARCH_TASK_INDEX on $(hostname)'
   mesarch run --constraint rack=b2 --volume /srv/data:data:ro ls data
+  mesarch run -d --workdir . --output %j_%a.log ./job.sh    like sbatch, on a shared file system
+  mesarch run -d --after sweep ./report.sh              when the job sweep has succeeded
   mesarch run --detach --name web --port any sh -c 'python3 -m http.server $PORT0'
   mesarch run --detach --name sweep --tasks 5000 --retries 2 sh -c 'simulate $MESARCH_TASK_INDEX'
 
@@ -74,7 +76,7 @@ const FRAMEWORK_TASKS_MAX: u16 = 1000;
 #[derive(clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Arguments {
-    /// Store a job, print its name, and exit. Waits only for the start of a single task that finds room
+    /// Store a job, print its name, and exit
     #[arg(long, short, conflicts_with_all = ["interactive", "tty"])]
     detach: bool,
     /// Print only the output of the command, and errors
@@ -95,7 +97,8 @@ pub struct Arguments {
     /// --detach, it runs again later
     #[arg(long)]
     preemptible: bool,
-    /// User as which the command runs on the agent [default: that of the team, or else the current user]
+    /// User as which the command runs on the agent [default: your own account or that of the team, or else
+    /// the current user]
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
     /// Stop and fail unless all tasks have started within this time; --detach then waits for their start
@@ -115,6 +118,9 @@ const QUEUE_HEADING: &str = "Options of the queue";
 /// Flags that only a stored job can have.
 #[derive(clap::Args, Default, PartialEq)]
 struct QueueFlags {
+    /// Start only when this job of `mesarch run` has succeeded, if necessary in a rerun; may be repeated
+    #[arg(long, value_name = "JOB", value_delimiter = ',', help_heading = QUEUE_HEADING)]
+    after: Vec<String>,
     /// Maximum number of tasks that run at once [default: 1000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1000), help_heading = QUEUE_HEADING)]
     max_concurrent: Option<u32>,
@@ -163,16 +169,16 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
 }
 
 async fn launch_and_wait(arguments: &Arguments) -> Result<u8> {
+    if arguments.is_stored() {
+        return detached::submit(arguments).await;
+    }
+
     if arguments.task.expects_limits() && !arguments.quiet {
         // The run does not depend on the warning, so an error is ignored.
         let summary = arguments.target.viewer()?.summary(SummaryRequest::default()).await.unwrap_or_default();
         if let Some(warning) = limits_warning(&summary) {
             eprint(&format!("warning: {warning}"));
         }
-    }
-
-    if arguments.is_stored() {
-        return detached::submit(arguments).await;
     }
 
     let run = Run::subscribe(arguments).await?;

@@ -1,4 +1,5 @@
-//! Chooses the role and the Unix user of a run. For a member of a team, they are those of the team.
+//! Chooses the role and the Unix user of a run. For a member of a team, they are those of the team, unless
+//! the member has a Unix user of its own.
 
 use anyhow::{Result, bail};
 use mesarch_proto::security::Caller;
@@ -53,9 +54,11 @@ impl Placement {
         };
 
         let team = caller.teams.iter().find(|team| role.split('/').next() == Some(&team.name));
+        let own = Some(caller.unix_user.as_str()).filter(|account| !account.is_empty());
+        let default = team.map(|team| own.unwrap_or(&team.unix_user));
         Ok(Self {
             role: role.to_owned(),
-            user: user.or(team.map(|team| team.unix_user.as_str())).map(str::to_owned),
+            user: user.or(default).map(str::to_owned),
             needs_own_network: team.is_some() && !caller.may_run_privileged,
         })
     }

@@ -10,6 +10,7 @@ use mesarch_client::builders::{TaskBuilder, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_client::{AgentChannel, CallError, Ended};
+use mesarch_mesos_api::job;
 use mesarch_mesos_api::url::authority;
 use mesarch_types::text::first_few;
 use rustix::process::Signal;
@@ -86,7 +87,6 @@ fn is_absent(status: &TaskStatus) -> bool {
 pub(super) struct Run<'a> {
     arguments: &'a Arguments,
     options: Options,
-    needs_own_network: bool,
     scheduler: Scheduler,
     tasks: Vec<Task>,
     /// Deadline for all launches.
@@ -125,7 +125,11 @@ impl<'a> Run<'a> {
         let mut tasks = Vec::new();
         for index in 0..arguments.tasks {
             let id = if arguments.tasks == 1 { run.clone() } else { format!("{run}.{index}") };
-            let builder = arguments.task.builder(&id)?.variable("MESARCH_TASK_INDEX", &index.to_string());
+            let builder = arguments
+                .task
+                .builder(&id)?
+                .variable(job::JOB_VARIABLE, &run)
+                .variable(job::INDEX_VARIABLE, &index.to_string());
             tasks.push(Task { id: TaskId { value: id }, builder, launch: None, status: None, copying: None });
         }
 
@@ -135,7 +139,6 @@ impl<'a> Run<'a> {
             arguments,
             scheduler: connect(arguments, options.clone()).await?,
             options,
-            needs_own_network: placement.needs_own_network,
             tasks,
             deadline,
             gpu_agents_at: if arguments.task.gpus.is_some() {
@@ -409,8 +412,7 @@ impl<'a> Run<'a> {
 
         for index in order {
             let Offer { resources, agent_id, .. } = &mut offers[index];
-            let placed =
-                self.arguments.task.place(&task.builder, resources, agent_id, self.needs_own_network);
+            let placed = self.arguments.task.place(&task.builder, resources, agent_id);
             if let Some(info) = placed {
                 return Some((index, info));
             }

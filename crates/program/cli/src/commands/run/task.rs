@@ -1,20 +1,24 @@
 //! The flags that describe a task, and its construction from an offer.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
+use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use mesarch_client::builders::{TaskBuilder, scalar, subtract, take_port, take_scalar};
 use mesarch_client::v1::container_info::{self, docker_info};
 use mesarch_client::v1::scheduler::{AttributeConstraint, attribute_constraint};
 use mesarch_client::v1::{
-    self, AgentId, CommandInfo, ContainerInfo, Label, Resource, TaskInfo, value, volume,
+    self, AgentId, CommandInfo, ContainerInfo, DurationInfo, KillPolicy, Label, Resource, TaskInfo, value,
+    volume,
 };
 use mesarch_mesos_api::command_line::{WAITING_SCRIPT, command_line};
+use mesarch_mesos_api::job;
 use mesarch_types::size::parse_megabytes;
-use mesarch_types::{COMMAND_LABEL, Scalar};
+use mesarch_types::{COMMAND_LABEL, Scalar, expand_output};
 
 use crate::commands::exec::SHELL;
+use crate::duration::Span;
 use crate::exit_status::usage;
 use crate::format::Amounts;
 
@@ -23,6 +27,8 @@ const CPUS_DEFAULT: f64 = 0.1;
 const MEM_DEFAULT: f64 = 128.0;
 /// Maximum number of cores and of megabytes.
 const AMOUNT_MAX: f64 = 1e9;
+/// Maximum time between SIGTERM and SIGKILL.
+const GRACE_PERIOD_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Description of each task of a run.
 #[derive(clap::Args)]
@@ -31,7 +37,7 @@ pub(super) struct TaskArguments {
     #[arg(long, value_name = "CORES", value_parser = parse_cores, allow_negative_numbers = true)]
     cpus: Option<f64>,
     /// Memory, such as 512M or 2G; a plain number is in MB. A command that uses more fails if its agent
-    /// enforces limits, which needs root [default: 128M]
+    /// enforces limits, which needs root [default: 128M, which a stored job may exceed]
     #[arg(long, alias = "memory", value_name = "SIZE", value_parser = parse_megabytes, allow_negative_numbers = true)]
     mem: Option<Scalar>,
     /// Disk space for the task's files, such as 10G. Only agents with --enforce-container-disk-quota enforce
@@ -50,8 +56,19 @@ pub(super) struct TaskArguments {
     /// Name of the task [default: the name of the command]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// Environment variable of the command; may be repeated
-    #[arg(long, short, value_name = "NAME=VALUE")]
+    /// Directory in which the command starts, such as `.` on a shared file system. With --image, a path in
+    /// the container [default: the task's empty sandbox, or the directory of the image]
+    #[arg(long, short, visible_alias = "chdir", value_name = "DIRECTORY")]
+    workdir: Option<PathBuf>,
+    /// File on the agent to which the output and the errors are appended, in place of `mesarch logs`. %j is
+    /// the job, and %a the index. A relative path starts at --workdir, or else here
+    #[arg(long, short, value_name = "FILE", value_parser = parse_output, conflicts_with_all = ["image", "interactive", "tty"])]
+    output: Option<String>,
+    /// Time between SIGTERM and SIGKILL when the task is stopped, or reaches its time limit [default: 10s]
+    #[arg(long, value_name = "TIME")]
+    grace_period: Option<Span>,
+    /// Set a variable, or pass on one of this shell with only its NAME; may be repeated
+    #[arg(long, short, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// Environment variable with the value of a secret from `mesarch secret set`; may be repeated
     #[arg(long, value_name = "NAME=SECRET")]
@@ -71,6 +88,9 @@ pub(super) struct TaskArguments {
     /// [default: docker; runc for a team's --gang]
     #[arg(long, value_name = "RUNTIME", requires = "image")]
     runtime: Option<ImageRuntime>,
+    /// Network of a Docker container [default: bridge; host for a --gang]
+    #[arg(long, value_name = "NETWORK", requires = "image")]
+    network: Option<Network>,
     /// Command and its arguments [default: with -i or -t a shell, with --image those of the image]
     #[arg(trailing_var_arg = true, required_unless_present_any = ["image", "interactive", "tty"], value_name = "COMMAND")]
     pub(super) command: Vec<String>,
@@ -81,6 +101,26 @@ pub(super) struct TaskArguments {
 enum ImageRuntime {
     Docker,
     Runc,
+}
+
+/// Value of `--network`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Network {
+    /// An address of its own
+    Bridge,
+    /// The network of the agent
+    Host,
+}
+
+fn parse_output(pattern: &str) -> Result<String, &'static str> {
+    expand_output(pattern, "", "")?;
+    Ok(pattern.to_owned())
+}
+
+/// Resolves a path against the current directory, which the agents are expected to have too.
+fn absolute(path: &Path) -> Result<String> {
+    let path = std::path::absolute(path).with_context(|| format!("cannot resolve {path:?}"))?;
+    path.into_os_string().into_string().map_err(|path| usage(format!("the path {path:?} is not UTF-8")))
 }
 
 fn parse_cores(text: &str) -> Result<f64, &'static str> {
@@ -97,6 +137,10 @@ impl TaskArguments {
     /// Returns true if the user has set `--cpus` or `--mem`.
     pub(super) fn expects_limits(&self) -> bool {
         self.cpus.is_some() || self.mem.is_some()
+    }
+
+    fn cores(&self) -> f64 {
+        self.cpus.unwrap_or(CPUS_DEFAULT)
     }
 
     fn megabytes(&self) -> f64 {
@@ -134,7 +178,7 @@ impl TaskArguments {
     /// The scalar resources of a task. Each has the name of its flag.
     pub(super) fn amounts(&self) -> Amounts {
         let amounts = [
-            ("cpus", Some(self.cpus.unwrap_or(CPUS_DEFAULT))),
+            ("cpus", Some(self.cores())),
             ("mem", Some(self.megabytes())),
             ("disk", self.disk.map(Scalar::to_f64)),
             ("gpus", self.gpus.map(f64::from)),
@@ -166,7 +210,10 @@ impl TaskArguments {
         if self.gpus.is_some() && self.runtime == Some(ImageRuntime::Runc) {
             return Err(usage("--gpus does not work with --runtime runc; use --runtime docker"));
         }
-        self.check_ports()?;
+        if self.grace_period.is_some_and(|period| period.0 > GRACE_PERIOD_MAX) {
+            return Err(usage(format!("--grace-period: must be at most {}", Span(GRACE_PERIOD_MAX))));
+        }
+        self.check_network(uses_docker)?;
 
         let command = &self.command;
         let task = match (&self.image, command.first()) {
@@ -183,10 +230,15 @@ impl TaskArguments {
 
         let mut task = task.name(self.name());
         for variable in &self.env {
-            let (name, value) = variable
-                .split_once('=')
-                .ok_or_else(|| usage(format!("--env {variable:?} is not NAME=VALUE")))?;
-            task = task.variable(name, value);
+            task = match variable.split_once('=') {
+                Some((name, value)) => task.variable(name, value),
+                // As in a Compose file, because the value is often a credential.
+                None => {
+                    let unset =
+                        |_| usage(format!("--env {variable}: the variable is not set; write NAME=VALUE"));
+                    task.hidden_variable(variable, &std::env::var(variable).map_err(unset)?)
+                }
+            };
         }
         for variable in &self.secret {
             let (name, secret) = variable
@@ -194,13 +246,40 @@ impl TaskArguments {
                 .ok_or_else(|| usage(format!("--secret {variable:?} is not NAME=SECRET")))?;
             task = task.secret(name, secret);
         }
-        Ok(task)
+
+        let mut task = task.on(&AgentId::default());
+        let grace_period = self.grace_period.map_or(job::GRACE_PERIOD, |period| period.0);
+        let nanoseconds = grace_period.as_nanos() as i64;
+        task.kill_policy = Some(KillPolicy { grace_period: Some(DurationInfo { nanoseconds }) });
+        self.add_paths(&mut task)?;
+        Ok(task.into())
     }
 
-    fn check_ports(&self) -> Result<()> {
-        if !self.uses_docker() && self.port.iter().any(|port| port.container.is_some()) {
+    fn add_paths(&self, task: &mut TaskInfo) -> Result<()> {
+        if let Some(directory) = &self.workdir {
+            if self.has_image() && directory.is_relative() {
+                return Err(usage("--workdir: must be an absolute path in the container"));
+            }
+            job::set_workdir(task, absolute(directory)?);
+        }
+
+        if let Some(pattern) = &self.output {
+            let is_complete = self.workdir.is_some() || pattern.starts_with('/');
+            let folder =
+                if is_complete { String::new() } else { absolute(Path::new("."))?.replace('%', "%%") + "/" };
+            job::set_output(task, folder + pattern);
+        }
+        Ok(())
+    }
+
+    fn check_network(&self, uses_docker: bool) -> Result<()> {
+        let maps_ports = self.port.iter().any(|port| port.container.is_some());
+        if maps_ports && self.network == Some(Network::Host) {
+            return Err(usage("--port PORT:CONTAINER does not work with --network host"));
+        }
+        if !uses_docker && (maps_ports || self.network == Some(Network::Bridge)) {
             return Err(usage(
-                "--port PORT:CONTAINER needs --image with the runtime docker; other tasks use the network of their agent",
+                "--port PORT:CONTAINER and --network bridge need --image with the runtime docker; other tasks use the network of their agent",
             ));
         }
 
@@ -218,7 +297,6 @@ impl TaskArguments {
         task: &TaskBuilder,
         offered: &mut Vec<Resource>,
         agent: &AgentId,
-        needs_own_network: bool,
     ) -> Option<TaskInfo> {
         let mut rest = offered.clone();
         let mut resources = Vec::new();
@@ -240,12 +318,15 @@ impl TaskArguments {
         }
         *offered = rest;
 
-        let mut task = task.clone();
+        let mut task = task
+            .clone()
+            .variable(job::CPUS_VARIABLE, &self.cores().to_string())
+            .variable(job::MEMORY_VARIABLE, &self.megabytes().to_string());
         for (index, number) in numbers.iter().enumerate() {
             task = task.variable(&format!("PORT{index}"), &number.to_string());
         }
         let mut task = task.resources(resources).on(agent);
-        self.complete_container(&mut task.container, &numbers, needs_own_network);
+        self.complete_container(&mut task.container, &numbers, Network::Bridge);
 
         if self.is_interactive() {
             let words = CommandInfo { shell: Some(false), arguments: self.words(), ..CommandInfo::default() };
@@ -263,11 +344,13 @@ impl TaskArguments {
     }
 
     /// Completes a task as the template of a job. The masters add the ports.
-    pub(super) fn template(&self, task: TaskBuilder, needs_own_network: bool) -> TaskInfo {
+    pub(super) fn template(&self, task: TaskBuilder, default_network: Network) -> TaskInfo {
         let resources = self.amounts().iter().map(|(name, amount)| scalar(name, *amount)).collect();
         let mut task = task.resources(resources).on(&AgentId::default());
-        task.limits.insert("mem".to_owned(), value::Scalar { value: self.megabytes() });
-        self.complete_container(&mut task.container, &[], needs_own_network);
+        if self.mem.is_some() {
+            task.limits.insert("mem".to_owned(), value::Scalar { value: self.megabytes() });
+        }
+        self.complete_container(&mut task.container, &[], default_network);
         task
     }
 
@@ -275,7 +358,7 @@ impl TaskArguments {
         &self,
         container: &mut Option<ContainerInfo>,
         ports: &[u16],
-        needs_own_network: bool,
+        default_network: Network,
     ) {
         if !self.volume.is_empty() {
             let plain =
@@ -287,7 +370,8 @@ impl TaskArguments {
         }
 
         let docker = container.as_mut().and_then(|container| container.docker.as_mut());
-        let needs_bridge = needs_own_network || self.port.iter().any(|port| port.container.is_some());
+        let needs_bridge = self.network.unwrap_or(default_network) == Network::Bridge
+            || self.port.iter().any(|port| port.container.is_some());
         if needs_bridge && let Some(docker) = docker {
             docker.network = Some(docker_info::Network::Bridge as i32);
             docker.port_mappings.extend(self.port.iter().zip(ports).map(|(port, host)| {
@@ -420,7 +504,7 @@ mod tests {
         let mut offered = vec![scalar("cpus", 1.0), scalar("mem", 1000.0), ports];
         let builder = flags.builder("t").unwrap();
         let mut published = || {
-            let task = flags.place(&builder, &mut offered, &AgentId::default(), false)?;
+            let task = flags.place(&builder, &mut offered, &AgentId::default())?;
             let mappings = task.container?.docker?.port_mappings;
             Some(mappings.iter().map(|it| (it.host_port, it.container_port)).collect::<Vec<_>>())
         };
@@ -440,12 +524,11 @@ mod tests {
             scalar("mem", 1000.0),
             Resource { name: "ports".to_owned(), ranges, ..Resource::default() },
         ];
-        let task =
-            flags.place(&flags.builder("t").unwrap(), &mut offered, &AgentId::default(), false).unwrap();
+        let task = flags.place(&flags.builder("t").unwrap(), &mut offered, &AgentId::default()).unwrap();
         let variables = task.command.unwrap().environment.unwrap().variables;
         assert_eq!(
             variables.iter().map(|it| (&*it.name, it.value())).collect::<Vec<_>>(),
-            [("PORT0", "8"), ("PORT1", "7")]
+            [("MESARCH_CPUS", "0.1"), ("MESARCH_MEM_MB", "128"), ("PORT0", "8"), ("PORT1", "7")]
         );
     }
 
@@ -469,7 +552,7 @@ mod tests {
             ("--runtime=runc", container_info::Type::Mesos),
         ] {
             let flags = Flags::parse_from(["run", "--image=i", flag]).task;
-            let task = flags.template(flags.builder("t").unwrap(), false);
+            let task = flags.template(flags.builder("t").unwrap(), Network::Bridge);
             assert_eq!(task.container.unwrap().r#type, expected as i32, "{flag}");
         }
     }
@@ -483,7 +566,7 @@ mod tests {
             ("--runtime=docker", container_info::Type::Docker),
         ] {
             let flags = Flags::parse_from(["run", "--image=i", flag]).task;
-            let task = flags.template(flags.builder_for_gang_of_team().unwrap(), false);
+            let task = flags.template(flags.builder_for_gang_of_team().unwrap(), Network::Bridge);
             assert_eq!(task.container.unwrap().r#type, expected as i32, "{flag}");
         }
     }

@@ -6,18 +6,17 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
-    Kind, ListRequest, RunQuery, RunReport, Stack, StackRun, StackService, Task, run_task::State,
+    Kind, ListRequest, RunQuery, RunReport, Stack, StackService, Task, run_task::State,
 };
-use mesarch_proto::stack::{Run, StopRuns, change_request::Change};
-use mesarch_types::text::split_slot;
+use mesarch_proto::stack::{Run, change_request::Change};
+use mesarch_types::{Scalar, size::parse_megabytes, text::split_slot};
 use tokio::time::timeout;
 
-use super::change::Request;
-use super::follower::{Goal, Wait};
+use super::follower::Wait;
 use super::output::Copies;
 use super::run::{FollowOptions, RunFlags, follow_run, warn_of_unread_input};
 use super::service::run_once;
-use super::{lookup, pages, results, wait_for_run};
+use super::{lookup, pages, results, stop_jobs, wait_for_run};
 use crate::admin_request::{Output, Target};
 use crate::commands::completion;
 use crate::commands::logs::Selection;
@@ -34,6 +33,8 @@ Examples:
   mesarch job status sweep                  which indexes have failed, and how?
   mesarch job logs sweep --failed           their output; `mesarch logs sweep.7` prints that of one index
   mesarch job run sweep --failed            repeat only those
+  mesarch job run sweep --failed --mem 8G   with more memory
+  mesarch job stop --mine                   stop all your jobs of `mesarch run`
   mesarch job run shop/report               run it now, and print its output
   mesarch job run shop/report -e DAY=monday
   mesarch job run shop/migrate -- status    another command does not count as a run of the job
@@ -85,7 +86,7 @@ enum Action {
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Shows the indexes of a run by state and exit status, and why they wait
+    /// Shows the indexes of a run by state and exit status, why they wait, and their time and memory
     Status {
         #[command(flatten)]
         run: RunName,
@@ -121,6 +122,9 @@ enum Action {
         /// Run only the tasks that have not succeeded in the last run, with the variables of that run
         #[arg(long, conflicts_with_all = ["env", "command"])]
         failed: bool,
+        /// Memory of each task from now on, such as 8G. Only for a job of `mesarch run`
+        #[arg(long, value_name = "SIZE", value_parser = parse_megabytes, conflicts_with = "command")]
+        mem: Option<Scalar>,
         #[command(flatten)]
         flags: RunFlags,
     },
@@ -132,16 +136,9 @@ enum Action {
         #[arg(long, short, default_value = "table")]
         output: Output,
     },
-    /// Stops runs, and waits until they have ended
+    /// Stops the runs of jobs, and waits until they have ended
     #[command(visible_alias = "cancel")]
-    Stop {
-        #[command(flatten)]
-        job: JobName,
-        /// Number from `mesarch job history` [default: all active runs]
-        run: Option<u32>,
-        #[command(flatten)]
-        wait: Wait,
-    },
+    Stop(stop_jobs::Arguments),
 }
 
 impl Arguments {
@@ -175,7 +172,7 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
             let state = if failed { State::Failed } else { State::Unspecified };
             print_logs(&target.viewer()?, &run, state, selection).await
         }
-        Action::Run { job, wait, failed, flags } => {
+        Action::Run { job, wait, failed, mem, flags } => {
             let (stack, job) = job.find(&operator).await?;
             if !flags.command.is_empty() {
                 return run_once(target, &format!("{}/{}", stack.name, job.name), flags, &wait).await;
@@ -183,35 +180,15 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
 
             target.announce_change()?;
             warn_of_unread_input();
-            let request = Run { only_failed: failed, ..flags.into_run(&job.name) };
+            let request =
+                Run { only_failed: failed, memory_mb: mem.map(Scalar::to_f64), ..flags.into_run(&job.name) };
             start_run(&operator, &stack, &job, request, &wait).await
         }
         Action::History { job, output } => {
             let (_, job) = job.find(&target.viewer()?).await?;
             pages::print_list(&job.runs, output, pages::runs)
         }
-        Action::Stop { job, run: number, wait } => {
-            let (stack, job) = job.find(&operator).await?;
-            let chosen: Vec<&StackRun> =
-                job.runs.iter().filter(|run| number.is_none_or(|number| run.number == number)).collect();
-            ensure!(
-                number.is_none() || !chosen.is_empty(),
-                "{} has no such run; see `mesarch job history`",
-                job.name
-            );
-
-            let runs: Vec<u32> =
-                chosen.iter().filter(|run| run.end_time.is_none()).map(|run| run.number).collect();
-            if runs.is_empty() {
-                return print_line(&format!("{}: nothing to stop", job.name));
-            }
-
-            target.announce_change()?;
-            let change = Change::StopRuns(StopRuns { job: job.name.clone(), run: Some(number.unwrap_or(0)) });
-            Request::new(stack.name, change)
-                .commit(target, &wait, Goal::RunsEnded { job: &job.name, runs: &runs })
-                .await
-        }
+        Action::Stop(arguments) => stop_jobs::stop(target, &operator, &arguments).await,
     }
 }
 

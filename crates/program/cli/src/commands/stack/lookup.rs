@@ -171,7 +171,7 @@ pub(super) fn job_label(stack: &Stack, job: &str) -> String {
 }
 
 /// Finds a job like a service. A job of `mesarch run` has the name of its stack, and that of its tasks.
-pub(super) async fn job(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
+pub(crate) async fn job(operator: &Operator, name: &str) -> Result<(Stack, StackService)> {
     if let Some(stack) = stack_of_run(operator, name).await? {
         let job = model::first(stack.services.clone())?;
         return Ok((stack, job));

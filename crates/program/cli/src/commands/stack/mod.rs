@@ -14,6 +14,7 @@ mod readiness;
 mod results;
 pub(super) mod run;
 pub(crate) mod service;
+mod stop_jobs;
 mod volume;
 mod wait_for_run;
 

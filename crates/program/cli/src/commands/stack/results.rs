@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::lookup::{author, job_label};
 use super::pages::table;
-use crate::format::{age, now, or_dash, printable};
+use crate::format::{age, duration, now, or_dash, printable, size};
 use crate::table::Style::{self, Exact, Number};
 
 /// Number of tasks in each request.
@@ -95,12 +95,37 @@ pub(super) fn status(label: &str, job: &StackService, report: &RunReport) -> Vec
         lines.push(format!("  {state}{cause}: {}", ranges(tasks.into_iter())));
     }
 
+    let time = |seconds| if seconds < 60.0 { format!("{seconds:.1}s") } else { duration(seconds) };
+    let memory = |bytes| size(bytes as u64);
+    lines.extend(use_line("time", &report.tasks, |task| task.seconds, time));
+    lines.extend(use_line("CPU time", &report.tasks, |task| task.cpu_seconds, time));
+    lines.extend(use_line("peak memory", &report.tasks, |task| Some(task.peak_memory_bytes? as f64), memory));
+
     if report.has_dropped_results {
         lines.push(DROPPED.to_owned());
     } else if counts.failed > 0 {
         lines.push(advice(label));
     }
     lines
+}
+
+/// Describes one measure of the finished tasks; `None` if no task has it.
+fn use_line(
+    name: &str,
+    tasks: &[RunTask],
+    measure: impl Fn(&RunTask) -> Option<f64>,
+    text: impl Fn(f64) -> String,
+) -> Option<String> {
+    let mut values: Vec<(f64, u32)> =
+        tasks.iter().filter_map(|task| Some((measure(task)?, task.index))).collect();
+    values.sort_by(|(left, _), (right, _)| left.total_cmp(right));
+    let &(largest, index) = values.last()?;
+    if tasks.len() == 1 {
+        return Some(format!("{name}: {}", text(largest)));
+    }
+
+    let (median, _) = values[values.len() / 2];
+    Some(format!("{name}: median {}, at most {} (index {index})", text(median), text(largest)))
 }
 
 fn cause(task: &RunTask) -> String {

@@ -44,7 +44,7 @@ impl RunFlags {
             service: service.to_owned(),
             command: self.command,
             variables: self.env.into_iter().collect(),
-            only_failed: false,
+            ..Run::default()
         }
     }
 }

@@ -108,7 +108,7 @@ impl Cluster {
         let teams = teams.iter().map(|team| (*self.0.state.security().teams[*team]).clone()).collect();
         Arc::new(
             Acls { permissive: false, lists }
-                .permissions_with(Some("user"), Rights { teams, read_access: None }),
+                .permissions_with(Some("user"), Rights { teams, read_access: None, unix_user: None }),
         )
     }
 
@@ -237,10 +237,10 @@ fn only_its_team_and_the_acl_manage_a_stack() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &[]);
     let bob = cluster.user(&["blog"], &[]);
-    let reader = Arc::new(
-        Acls::default()
-            .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster) }),
-    );
+    let reader = Arc::new(Acls::default().permissions_with(
+        None,
+        Rights { teams: Vec::new(), read_access: Some(ReadAccess::Cluster), unix_user: None },
+    ));
     let launcher = cluster.user(&[], &["register_frameworks", "run_tasks"]);
     cluster.expect(&launcher, "a", deploy("shop", Value::Null), "manage_stacks");
     cluster.expect(
@@ -351,7 +351,8 @@ fn the_right_to_enter_must_be_for_the_user_of_the_service() {
         let others =
             ["manage_stacks", "register_frameworks", "run_tasks"].map(|list| allow(list, Entity::Any));
         let acls = Acls { permissive: false, lists: lists.into_iter().chain(others).collect() };
-        let user = acls.permissions_with(Some("user"), Rights { teams: Vec::new(), read_access: None });
+        let user = acls
+            .permissions_with(Some("user"), Rights { teams: Vec::new(), read_access: None, unix_user: None });
         cluster.expect(&Arc::new(user), "a", Change::RunOnce(run.clone()), error);
     }
 }
@@ -1216,8 +1217,10 @@ fn an_external_network_has_a_limit_of_services_in_each_role() {
 fn discovery_lists_a_stack_for_those_who_see_its_tasks_and_for_monitoring() {
     let mut cluster = Cluster::new();
     cluster.expect(&cluster.user(&["shop"], &[]), "a", deploy("", json!({})), "");
-    let metrics = Acls::default()
-        .permissions_with(None, Rights { teams: Vec::new(), read_access: Some(ReadAccess::Metrics) });
+    let metrics = Acls::default().permissions_with(
+        None,
+        Rights { teams: Vec::new(), read_access: Some(ReadAccess::Metrics), unix_user: None },
+    );
     for (permissions, is_listed) in [
         (cluster.user(&["shop"], &[]), true),
         (cluster.user(&["blog"], &[]), false),
