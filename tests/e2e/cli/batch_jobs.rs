@@ -245,6 +245,9 @@ async fn one_command_stops_several_jobs_or_all_of_its_user() -> Result<()> {
         shell.out(&format!("run -d {flags} true")).await?;
     }
 
+    shell.out(&format!("stack pause {}", shell.out("run -d --name paused true").await?.trim())).await?;
+    shell.shows("job status paused", &["index 0 waits: the stack is paused"]).await?;
+
     shell.exits(1, "job stop a typo", "").await?;
     ensure!(shell.out("job stop a b").await?.matches("stopped run 1").count() == 2);
     shell.out("job stop --mine").await?;

@@ -53,7 +53,7 @@ async fn gangs_that_wait_for_a_long_task_let_others_run_once_that_is_a_minute_ol
     .await?;
 
     shell.out("run --detach --role other --name small --tasks 11 --cpus 1 sleep 600").await?;
-    shell.shows("job status small", &["the free room is held for run-true-", "until it starts"]).await?;
+    shell.shows("job status small", &["the free room is held for run-true-", "expected to end in"]).await?;
     ensure!(!shell.out("job list").await?.contains("11 running"));
     wait_for_within(Duration::from_secs(90), "tasks on all free CPUs", async || {
         shell.out("job list").await.ok().filter(|jobs| jobs.contains("11 running"))

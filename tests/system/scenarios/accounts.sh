@@ -65,6 +65,13 @@ case_no_teammate_gets_the_account_of_a_member() {
   fails_with 'has this Unix user already' mesarch user set ben --unix-user ada
   fails_with 'has this Unix user already' mesarch team add other --unix-user ada
   fails_with administrator as ben mesarch user set ben --unix-user nobody
+  echo toor:x:0:0::/:/bin/sh >>passwd
+  mesarch user set ben --unix-user toor
+  fails_with 'has the id of "root"' as ben mesarch run whoami
+
+  : An account that is taken away is lost at once.
+  mesarch user set ada --unix-user ''
+  fails_with 'Not authorized' as ada mesarch run --user ada whoami
 }
 
 case_two_members_run_snakemake_across_a_killed_leader() {

@@ -184,7 +184,13 @@ impl Allocator {
             }
         }
 
-        let expired = self.check_batch(now, timeout);
+        let mut expired = self.check_batch(now, timeout);
+        if !self.quotas.is_empty()
+            && self.end_timeouts_with(&expired, timeout)
+            && self.offers.next_batch <= now
+        {
+            expired.extend(self.check_batch(now, timeout));
+        }
 
         // Leftovers can pass between hoarders for ever. If they reclaimed their agent each time, a quiet
         // framework could starve there.
@@ -200,6 +206,39 @@ impl Allocator {
 
         let for_gang = self.expire_for_gang(timeout, &expired);
         expired.into_iter().chain(for_gang).map(|offer| offer.id).collect()
+    }
+
+    /// Makes all offers due that a holder has received while one of its `expired` offers was running. Returns
+    /// true if there were any.
+    ///
+    /// Quota joins the offers of different agents. If they expired in turn, a competitor would get either the
+    /// agent or the quota, and each would return to the holder.
+    fn end_timeouts_with(&mut self, expired: &[OutstandingOffer], timeout: Millis) -> bool {
+        let holder = |offer: &OutstandingOffer| self.clients.get(offer.client).framework;
+        let mut deadlines = BTreeMap::new();
+        for offer in expired.iter().filter(|offer| offer.deadline <= self.now) {
+            let latest = deadlines.entry(holder(offer)).or_insert(offer.deadline);
+            *latest = offer.deadline.max(*latest);
+        }
+        if deadlines.is_empty() {
+            return false;
+        }
+
+        let mut due = BTreeSet::new();
+        for offer in self.offers.by_agent.values_mut().flat_map(|agent| &mut agent.offers) {
+            if let Some(deadline) = deadlines.get(&holder(offer))
+                && offer.deadline < deadline.saturating_add(timeout)
+                && offer.deadline > *deadline
+            {
+                offer.deadline = *deadline;
+                due.insert(offer.agent_ix);
+            }
+        }
+
+        for agent_ix in &due {
+            self.offers.schedule(*agent_ix, self.now);
+        }
+        !due.is_empty()
     }
 
     /// Checks a batch of the agents that are due, and returns their expired offers.

@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use mesarch_types::{AgentId, CommandStamp, Epoch, FrameworkId, OfferId, TaskId, resource::Resources};
+use mesarch_types::{
+    AgentId, CommandStamp, Epoch, FrameworkId, OfferId, TaskId,
+    resource::{Resource, Resources},
+};
 
 use crate::{
     allocation_policy::Direction,
@@ -215,9 +218,25 @@ impl<'a> ApplyContext<'a> {
         resources: &Resources,
         how: Released,
     ) {
+        // On an overcommitted agent, a holder can have a port twice. The port is released with its last use.
+        let still_used = match how {
+            Released::Freed => self.used_items(agent, holder),
+            Released::Refused { .. } => None,
+        };
+        let rest = still_used.map(|used| resources.saturating_sub(&used));
+        let resources = rest.as_ref().unwrap_or(resources);
+
         if !resources.is_empty() {
             self.change(Change::Released { holding: holding(agent, holder, resources), how });
         }
+    }
+
+    /// Returns the ranges and sets that a holder uses on an agent; `None` if there are none.
+    fn used_items(&self, agent: &AgentId, holder: &Holder) -> Option<Resources> {
+        let is_item = |resource: &Resource| resource.value.as_scalar().is_none();
+        let (_, role) = holder;
+        let used = self.state.agent(agent)?.ledger_of(role).used().get(holder)?;
+        used.iter().any(is_item).then(|| used.filter(is_item))
     }
 
     /// Rebuilds an agent's ledger from its tasks, executors, vacancies and offers.

@@ -25,7 +25,7 @@ const SHARED: u32 = 0o755;
 /// from a directory service.
 ///
 /// # Errors
-/// Returns an error that names the user if it does not exist.
+/// Returns an error that names the user if it does not exist, or is a second name of another user.
 pub fn find(name: &str) -> io::Result<User> {
     if let Some(id) = team_user_id(name) {
         let (passwd, gecos) = Default::default();
@@ -37,7 +37,14 @@ pub fn find(name: &str) -> io::Result<User> {
     let missing = || {
         io::Error::new(io::ErrorKind::NotFound, format!("the user {name:?} does not exist on this machine"))
     };
-    User::from_name(name)?.ok_or_else(missing)
+    let user = User::from_name(name)?.ok_or_else(missing)?;
+
+    // The masters grant accounts by name, so a second name of root or of a colleague would pass their checks.
+    if let Some(owner) = User::from_uid(user.uid)?.filter(|owner| owner.name != user.name) {
+        let message = format!("the user {name:?} has the id of {:?} on this machine", owner.name);
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+    }
+    Ok(user)
 }
 
 /// The user of this process.

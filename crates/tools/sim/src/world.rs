@@ -25,7 +25,6 @@ use crate::{
 };
 
 const INDEX_MATCHES: &str = "the allocator index matches the state";
-pub(crate) const INDEX_MATCHES_AFTER_RESTORE: &str = "the allocator index matches the state after a restore";
 
 /// Maximum number of events at one time. More events indicate an endless loop.
 const EVENTS_PER_MOMENT_MAX: u32 = 100_000;
@@ -235,7 +234,6 @@ impl World {
         }
 
         let agrees = leader.check_index(&self.master.state);
-        let invariant = if self.master.base.is_some() { INDEX_MATCHES_AFTER_RESTORE } else { INDEX_MATCHES };
-        self.watch.note(agrees.map_err(|error| Violation::new(invariant, error.to_string())));
+        self.watch.note(agrees.map_err(|error| Violation::new(INDEX_MATCHES, error.to_string())));
     }
 }

@@ -55,12 +55,9 @@ impl HeldRoom {
         let holders =
             new_work.flat_map(|demand| &demand.agents).flatten().filter_map(|agent| self.0.get(agent));
         let first = holders.min_by_key(|holder| (holder.starts_in_ms.is_none(), holder.starts_in_ms))?;
-        let estimate = first.starts_in_ms.map(|time| format!(", probably in {}", duration(time)));
-        Some(format!(
-            "the free room is held for {} until it starts{}",
-            first.name,
-            estimate.unwrap_or_default()
-        ))
+        let estimate =
+            first.starts_in_ms.map(|time| format!("; the hold is expected to end in {}", duration(time)));
+        Some(format!("the free room is held for {}{}", first.name, estimate.unwrap_or_default()))
     }
 }
 

@@ -160,7 +160,7 @@ impl View {
         problems.extend(self.agents.iter().filter_map(|row| self.stuck_drain(row)).take(SAME_CODE_MAX));
         problems.extend(self.rising_failures());
         problems.extend(self.frameworks.iter().filter_map(|row| self.lasting_hold(row)).take(SAME_CODE_MAX));
-        problems.extend(self.stack_problems(&Vec::from_iter(self.stacks())));
+        problems.extend(self.stack_problems(&self.stacks().collect::<Vec<_>>()));
         problems
     }
 

@@ -340,13 +340,16 @@ impl Cache {
         let has_same_acls =
             earlier.acls == security.acls && earlier.authority.is_some() == security.authority.is_some();
         let has_same_teams = earlier.teams.ptr_eq(&security.teams);
-        if has_same_acls && has_same_teams && earlier.users.ptr_eq(&security.users) {
+        let has_same_accounts = earlier.unix_users == security.unix_users;
+        if has_same_acls && has_same_teams && has_same_accounts && earlier.users.ptr_eq(&security.users) {
             return;
         }
         self.anonymous.take_if(|_| !has_same_acls).inspect(|anonymous| anonymous.outdated.cancel());
         let teams = security.teams.clone();
         let has_changed = |team: &Team| teams.get(&team.name).is_none_or(|now| **now != *team);
-        self.renew_users(|known| !has_same_acls || known.permissions.rights().teams.iter().any(has_changed));
+        self.renew_users(|known| {
+            !has_same_acls || !has_same_accounts || known.permissions.rights().teams.iter().any(has_changed)
+        });
     }
 
     /// Renews the users that have changed, and those that `is_due` selects. Forgets removed users.

@@ -86,7 +86,7 @@ enum Action {
     Set {
         /// The user's principal
         name: String,
-        /// An account that exists on all agents; '' for none. Running jobs keep their account
+        /// An account that exists on all agents; '' for none. Stored jobs keep their account
         #[arg(long, value_name = "ACCOUNT")]
         unix_user: String,
     },
@@ -222,7 +222,10 @@ async fn execute(target: &Target, action: Action) -> Result<()> {
                 "" => "the Unix user of the team".to_owned(),
                 account => format!("the Unix user {account}, on agents that have root"),
             };
-            print(&format!("new jobs and frameworks of {} run as {account}\n", request.user))
+            print(&format!(
+                "new jobs and frameworks of {} run as {account}; stored jobs keep their account\n",
+                request.user
+            ))
         }
         Action::Token(TokenAction::Add { name, token }) => {
             let request = token.request(name);

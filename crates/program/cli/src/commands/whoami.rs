@@ -94,7 +94,7 @@ fn describe(caller: &Caller) -> Vec<String> {
     if !caller.unix_user.is_empty() {
         let account = &caller.unix_user;
         lines.push(format!(
-            "Unix:   {account}; your jobs and frameworks run as this user, and only you may enter them"
+            "Unix:   {account}; your jobs and frameworks run as this user, and teammates can only read their sandboxes"
         ));
     }
     lines.extend(caller.rules.iter().map(|rule| format!("ACL:    {rule}")));

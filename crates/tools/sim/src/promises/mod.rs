@@ -40,15 +40,14 @@ use crate::{
     coverage::Situation,
     event::Event,
     invariants::{self, Violation},
-    world::{self, World},
+    world::World,
 };
 
 /// The promises that today's rules break. A random run reports their violations, and goes on.
 ///
 /// Each has a scenario in `tests/findings` that must violate it. The commit that repairs a fault removes its
 /// promise from this list, and keeps the scenario.
-pub const SET_ASIDE: &[&str] =
-    &[slots::HUNG_FRAMEWORKS_DELAY_LITTLE, slots::OFFERS_LEAVE_HEADROOM, world::INDEX_MATCHES_AFTER_RESTORE];
+pub const SET_ASIDE: &[&str] = &[slots::HUNG_FRAMEWORKS_DELAY_LITTLE, slots::OFFERS_LEAVE_HEADROOM];
 
 /// Interval between two snapshots.
 const INTERVAL: Millis = Millis::from_secs(1);

@@ -8,6 +8,8 @@ use mesarch_sim::{Options, SET_ASIDE, Scenario, run};
 const SEEDS_TO_FAIL: u64 = 64;
 /// Number of seeds with which a repaired scenario must pass in `cargo test`.
 const SEEDS_TO_PASS: u64 = 2;
+/// Marks a scenario that must pass, although other faults still break its promise.
+const REPAIRED: &str = "// Repaired: ";
 
 macro_rules! findings {
     ($($name:ident,)*) => {
@@ -34,16 +36,20 @@ findings! {
     hold_takes_rest_of_new_agent,
     hopeless_gangs_leave_cluster_idle,
     hung_framework_delays_each_slot,
+    hung_frameworks_keep_only_agent,
     large_service_blocks_small_one,
     lost_quota_counts_twice,
     met_guarantee_outlasts_hold,
+    moment_of_readiness_hides_late_start,
     new_writer_waits_for_nobody,
     offers_take_headroom,
+    offers_take_headroom_of_hold,
     port_is_not_held,
     queue_takes_new_agent,
     queue_takes_quota_of_lost_instance,
     restore_counts_port_twice,
     restore_keeps_quota_of_drain,
+    retry_avoids_rebooted_agent,
     return_of_agent_hides_outage,
     returned_place_exceeds_limit,
     rollback_undoes_migration,
@@ -67,7 +73,7 @@ fn promise_of(text: &'static str) -> &'static str {
 fn check(text: &'static str, seeds_to_pass: u64) {
     let promise = promise_of(text);
     let scenario = Scenario::parse(text).expect("a valid scenario");
-    let is_set_aside = SET_ASIDE.contains(&promise);
+    let is_set_aside = SET_ASIDE.contains(&promise) && !text.contains(REPAIRED);
     let seeds = if is_set_aside { SEEDS_TO_FAIL } else { seeds_to_pass };
 
     for seed in scenario.seed..scenario.seed + seeds {
@@ -87,7 +93,7 @@ fn check(text: &'static str, seeds_to_pass: u64) {
 #[test]
 fn each_promise_that_is_set_aside_has_a_scenario() {
     for promise in SET_ASIDE {
-        assert!(ALL.iter().any(|text| promise_of(text) == *promise), "{promise}");
+        assert!(ALL.iter().any(|text| promise_of(text) == *promise && !text.contains(REPAIRED)), "{promise}");
     }
 }
 

@@ -81,8 +81,8 @@ impl StackRow {
                 format!("{} of {}; {failure}", WaitReason::RestartDelay, precise_duration(delay.0))
             }
             (Some(reason), _) if self.shows_instances && !reason.is_routine() => {
-                explain(&view.state, &view.conditions, &self.stack, &service.name, id)
-                    .unwrap_or_else(|| reason.to_string())
+                let text = explain(&view.state, &view.conditions, &self.stack, &service.name, id);
+                text.unwrap_or_else(|| reason.to_string()) + &broken_agents_text(view, service, id)
             }
             (None | Some(WaitReason::Offer), _) => {
                 self.hold_text(view, service).unwrap_or_else(|| WaitReason::Offer.to_string())
@@ -219,6 +219,15 @@ impl StackRow {
             tasks: Some(runs::counts(job, run)),
         }
     }
+}
+
+/// Names the agents that a run avoids, as the end of a sentence. They may well have room.
+fn broken_agents_text(view: &View, service: &ServiceRow, slot: SlotId) -> String {
+    let Some(run) = service.record.active_runs().find(|run| run.number == slot.run) else {
+        return String::new();
+    };
+    let hosts = first_few(run.tasks.failing_agents().map(|agent| view.state.host_of(agent)));
+    if hosts.is_empty() { hosts } else { format!("; the job avoids {hosts}, where its tasks keep failing") }
 }
 
 impl View {

@@ -382,11 +382,14 @@ impl View {
             || self.starts_late(stack, service)
     }
 
-    /// Returns true if a service has never been ready, a minute after its first rollout began. The reasons of
+    /// Returns true if a service has never worked, a minute after its first rollout began. The reasons of
     /// its waits may change meanwhile, so their ages say nothing.
     fn starts_late(&self, stack: &Stack, service: &ServiceRow) -> bool {
         let record = &service.record;
-        if record.has_been_ready {
+        // An instance without a check is ready for a moment before it crashes.
+        let has_worked =
+            record.completed.is_some() || record.instances.values().any(|instance| instance.is_ready());
+        if record.has_been_ready && has_worked {
             return false;
         }
 

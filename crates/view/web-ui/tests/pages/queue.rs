@@ -168,7 +168,7 @@ fn a_job_says_when_the_free_room_is_held_for_other_work() {
 
         let entry = entries(&browser(&shop.cluster, None, &["shop"])).remove(0);
         for reason in [entry.reason, shop.web().slots.remove(0).reason] {
-            assert_eq!(reason.contains("held for large until it starts"), is_held, "{reason}");
+            assert_eq!(reason.contains("held for large"), is_held, "{reason}");
         }
     }
 }

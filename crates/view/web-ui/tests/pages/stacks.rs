@@ -203,7 +203,7 @@ impl Shop {
         let view = self.view_after(seconds);
         let mut codes = codes(&view, &healthy());
         codes.retain(|code| *code != Code::AgentsUnreachable);
-        assert_eq!(codes, view.stacks().next().unwrap().problems().collect::<Vec<_>>());
+        assert_eq!(codes, view.stacks().next().expect("a stack").problems().collect::<Vec<_>>());
         codes
     }
 

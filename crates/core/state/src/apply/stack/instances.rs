@@ -430,8 +430,15 @@ impl Stack {
         let event = if !counts || is_preemption || retirement == Some(StopReason::GangStopped) {
             Some((EventKind::Ended, format!("stopped: {message}")))
         } else {
-            if is_tracked_attempt && let Some(run) = service.run_mut(instance.slot.run) {
-                run.tasks.count_attempt(&task.agent, task.state == TaskState::Finished);
+            // A reboot or a time limit says nothing about the programs on an agent.
+            let has_succeeded = task.state == TaskState::Finished;
+            let has_failed =
+                task.state == TaskState::Failed && interruptions::is_own_failure(&instance, task);
+            if is_tracked_attempt
+                && (has_succeeded || has_failed)
+                && let Some(run) = service.run_mut(instance.slot.run)
+            {
+                run.tasks.count_attempt(&task.agent, has_succeeded);
             }
             service.count_result(&spec, &instance, task, &message)
         };

@@ -139,14 +139,14 @@ impl RunTasks {
         Some((index, &**self.results.get(&index)?))
     }
 
-    /// Returns true if the tasks keep failing on an agent, while some have succeeded.
+    /// Returns true if the tasks keep failing on an agent.
     pub fn keep_failing_on(&self, agent: &AgentId) -> bool {
-        self.succeeded > 0 && self.failures_left.get(agent) == Some(&0)
+        self.failures_left.get(agent) == Some(&0)
     }
 
-    /// Returns true if [`Self::keep_failing_on`] holds for any agent.
-    pub fn keep_failing_somewhere(&self) -> bool {
-        self.succeeded > 0 && self.failures_left.values().any(|left| *left == 0)
+    /// The agents for which [`Self::keep_failing_on`] holds.
+    pub fn failing_agents(&self) -> impl Iterator<Item = &AgentId> {
+        self.failures_left.iter().filter(|(_, left)| **left == 0).map(|(agent, _)| agent)
     }
 
     /// Counts the end of an attempt for its agent.

@@ -361,6 +361,22 @@ async fn new_acls_replace_the_cached_permissions() {
 }
 
 #[tokio::test]
+async fn a_changed_account_replaces_the_cached_permissions_of_its_user() {
+    let master = Fixture::new(SecurityMode::Required);
+    let ann = master.with_token("ann", false);
+    master.change(|security| {
+        Arc::make_mut(security.users.get_mut("ann").unwrap()).teams.insert("shop".into());
+    });
+
+    for account in [None, Some("ann"), Some("anna"), None] {
+        let account = account.map(str::to_owned);
+        let by_user = account.clone().map(|account| ("ann".to_owned(), account));
+        master.change(|security| security.unix_users = by_user.into_iter().collect());
+        assert_eq!(master.login(&ann).await.unwrap().permissions.rights().unix_user, account);
+    }
+}
+
+#[tokio::test]
 async fn a_changed_team_replaces_the_cached_permissions_of_its_members() {
     let master = Fixture::new(SecurityMode::Required);
     let ann = master.with_token("ann", false);

@@ -6,6 +6,7 @@ use anyhow::Result;
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
     RunQuery, RunReport, RunTask, Stack, StackRun, StackService, run_task::State, stack_run,
+    stack_slot::State as SlotState,
 };
 use mesarch_types::text::number_ranges;
 use serde::Serialize;
@@ -83,7 +84,9 @@ pub(super) fn status(label: &str, job: &StackService, report: &RunReport) -> Vec
     if !run.reason.is_empty() {
         lines.push(run.reason.clone());
     }
-    if let Some(slot) = job.slots.iter().find(|slot| slot.run == run.number && slot.is_unplaceable) {
+    let waiting =
+        job.slots.iter().filter(|slot| slot.run == run.number && slot.state() == SlotState::Waiting);
+    if let Some(slot) = waiting.min_by_key(|slot| !slot.is_unplaceable).filter(|_| run.end_time.is_none()) {
         lines.push(format!("index {} waits: {}", slot.slot, slot.reason));
     }
 
