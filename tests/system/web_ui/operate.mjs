@@ -265,7 +265,7 @@ async function members() {
   await change(/Master 4( \(\S+\))?\s+Voter/, "Promote", {}, "#master-4");
   await change(/^(?![^]*Master 4)/, "Remove", { confirm: "master 4" }, "#master-4");
   const next = own % 3 + 1;
-  await change(new RegExp(`Master ${next}\\s+Leader`), "Make leader", {}, `#master-${next}`);
+  await change(new RegExp(`Master ${next} \\S+\\s+Leader`), "Make leader", {}, `#master-${next}`);
 }
 
 async function failover() {
@@ -279,7 +279,7 @@ async function failover() {
   await shows(page, /masters are healthy/);
   assert.ok(await page.isHidden("#offline"));
   process.kill(settings.masters[first - 1].pid, "SIGKILL");
-  await shows(page, new RegExp(`Master [^${first}] has led[^]*Master ${first} \\S+ is unreachable`));
+  await shows(page, new RegExp(`Master [^${first}] \\S+ has led[^]*Master ${first} \\([^)]+\\) is unreachable`));
   process.kill(settings.masters[second - 1].pid, "SIGKILL");
   await shows(page, /This master sees no leader.*may be cut off/, "#banner");
   await shows(page, /No leader/, "#live");
