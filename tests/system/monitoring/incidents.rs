@@ -93,13 +93,14 @@ async fn check_silence(prometheus: &Prometheus, node: usize, began: f64) -> Resu
 
 /// Checks the events and log lines of a master that was lost at the time `began`, and has returned.
 async fn check_absence(cluster: &Cluster, node: usize, began: f64) -> Result<()> {
-    let object = format!(r#""object":"{node}""#);
+    let object = format!(r#""object":"{node} ("#);
     let lost = wait_for_event(cluster, 0.0, &[&object, r#""event":"lost""#]).await?;
     check_close("the time of the loss", lost["time"].as_f64().context("a time")?, began)?;
     wait_for_event(cluster, began, &[&object, r#""event":"returned""#]).await?;
 
     for name in ["lost", "returned"] {
-        wait_for_lines(cluster, 1, &[&format!(r#"kind=master object="{node}" event={name}"#)]).await?;
+        wait_for_lines(cluster, 1, &[&format!(r#"kind=master object="{node} ("#), &format!("event={name}")])
+            .await?;
     }
     Ok(())
 }
@@ -228,7 +229,7 @@ mod long {
         prometheus.wait_for_alert("MesarchNoLeader", false).await?;
 
         let node = cluster.node_id(dead);
-        wait_for_lines(&cluster, 1, &[&format!(r#"object="{node}" event=lost"#)]).await?;
+        wait_for_lines(&cluster, 1, &[&format!(r#"object="{node} ("#), "event=lost"]).await?;
         cluster.masters[dead].start()?;
         check_absence(&cluster, node, began).await
     }
@@ -276,7 +277,9 @@ mod long {
         let down = format!(r#"({panel}) and on (state) mesarch_cluster_stacks{{state="down"}}"#);
         prometheus.shows(&down, 1.0).await?;
 
+        // The outage ends after a minute of health, and its alert a minute later.
         cluster.agents[0].start()?;
+        sleep(Duration::from_secs(100)).await;
         prometheus.wait_for_alert(ALERT, false).await
     }
 }

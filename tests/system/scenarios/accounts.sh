@@ -99,7 +99,7 @@ case_two_members_run_snakemake_across_a_killed_leader() {
   wait_for_all "${runs[@]}"
 
   for user in ada ben; do
-    prints "^3 $user$" awk '{ print $1, $2 }' <(uniq --count "home/$user/all.txt")
+    prints "^ *3 $user$" uniq --count "home/$user/all.txt"
   done
   prints '^8$' grep --count succeeded <(mesarch job list --all)
 }
