@@ -64,6 +64,7 @@ async fn start_with_lost_history() -> Result<(Cluster, usize)> {
             page.contains(&cause).then_some(page)
         })
         .await?;
+        ensure!(page.contains(") (up to entry"), "{page}");
         ensure!(!page.contains("is behind") && !page.contains("is unreachable"), "{page}");
     }
     Ok((cluster, keeper))

@@ -349,7 +349,7 @@ impl Security {
     pub fn rights_of(&self, name: &str, user: &User) -> Rights {
         let teams = user.teams.iter().filter_map(|name| self.teams.get(name)).map(|team| Team::clone(team));
         // Only a member runs anything.
-        let unix_user = self.unix_users.get(name).filter(|_| !user.teams.is_empty()).cloned();
+        let unix_user = if user.teams.is_empty() { None } else { self.unix_users.get(name).cloned() };
         Rights { teams: teams.collect(), read_access: user.read_access, unix_user }
     }
 

@@ -96,7 +96,7 @@ pub(crate) fn local(server: &ServerContext) -> Health {
         let health = replication.get(node);
         let snapshot = health.and_then(|health| health.snapshot);
         let annotations = server.consensus.annotations(*node);
-        let stored = published.state.master_host(node.0).filter(|_| annotations.hostname.is_none());
+        let stored = if annotations.hostname.is_some() { None } else { published.state.master_host(node.0) };
         let hostname = annotations.hostname.as_deref().or(stored.map(|host| &*host.hostname));
         let domain = annotations.domain.as_deref().or(stored.and_then(|host| host.domain.as_deref()));
         members.push(Member {

@@ -375,7 +375,9 @@ fn fill_defaults(info: &mut FrameworkInfo, caller: &Caller) {
     }
     let role = info.roles.first().map_or(info.role(), String::as_str);
     let rights = caller.permissions.rights();
-    if let Some(team) = rights.team_with(role).filter(|_| info.user.is_empty()) {
+    if info.user.is_empty()
+        && let Some(team) = rights.team_with(role)
+    {
         info.user.clone_from(rights.unix_user.as_ref().unwrap_or(&team.unix_user));
     }
 }

@@ -212,7 +212,10 @@ impl PageContext {
         let counts = run.tasks.unwrap_or_default();
         let waiting =
             job.slots.iter().filter(|slot| slot.run == run.number && slot.state() == SlotState::Waiting);
-        let next = waiting.min_by_key(|slot| !slot.is_unplaceable).filter(|_| run.end_time.is_none());
+        // A slot without a place has the most useful reason.
+        let next =
+            if run.end_time.is_some() { None } else { waiting.min_by_key(|slot| !slot.is_unplaceable) };
+
         html! {
             section {
                 header {

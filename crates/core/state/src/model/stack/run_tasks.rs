@@ -14,8 +14,8 @@ use minicbor::{Decode, Encode};
 const MESSAGE_BYTES_MAX: usize = 100;
 /// Number of failures in a row after which a run leaves an agent on which no task has succeeded.
 const FAILURES_ON_NEW_AGENT: u8 = 3;
-/// The same after a success there. It is higher, because a large run with some bad inputs has many short
-/// series of failures.
+/// Number of failures in a row after which a run leaves an agent on which a task has succeeded. A large run
+/// with some bad inputs has many short series of failures.
 const FAILURES_ON_PROVEN_AGENT: u8 = 10;
 
 /// The progress and the results of a run.

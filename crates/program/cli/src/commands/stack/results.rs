@@ -86,7 +86,10 @@ pub(super) fn status(label: &str, job: &StackService, report: &RunReport) -> Vec
     }
     let waiting =
         job.slots.iter().filter(|slot| slot.run == run.number && slot.state() == SlotState::Waiting);
-    if let Some(slot) = waiting.min_by_key(|slot| !slot.is_unplaceable).filter(|_| run.end_time.is_none()) {
+    // A slot without a place has the most useful reason.
+    if run.end_time.is_none()
+        && let Some(slot) = waiting.min_by_key(|slot| !slot.is_unplaceable)
+    {
         lines.push(format!("index {} waits: {}", slot.slot, slot.reason));
     }
 
