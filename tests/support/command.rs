@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mesarch_testkit::cluster::binary;
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncBufReadExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 use tokio::time::timeout;
 
@@ -74,16 +74,30 @@ impl Running {
     /// The next line of standard output.
     pub(crate) async fn line(&mut self) -> Result<String> {
         let line = timeout(WITHIN, self.lines.next_line()).await.context("it says nothing")??;
-        line.context("it ended without a word")
+        match line {
+            Some(line) => Ok(line),
+            None => bail!("its output has ended; its errors: {:?}", self.remaining_errors().await),
+        }
+    }
+
+    /// The rest of standard error, for the message of a failed test. Empty unless it is piped.
+    async fn remaining_errors(&mut self) -> String {
+        let mut text = Vec::new();
+        if let Some(mut errors) = self.errors() {
+            // After a failure, the part that has arrived is still of use.
+            let _ = timeout(WITHIN, errors.read_to_end(&mut text)).await;
+        }
+        String::from_utf8_lossy(&text).into_owned()
     }
 
     /// Reads standard output up to a line with this text.
     pub(crate) async fn skip_to(&mut self, text: &str) -> Result<()> {
         let found = async {
             while !self.line().await?.contains(text) {}
-            Ok(())
+            anyhow::Ok(())
         };
-        timeout(WITHIN, found).await.with_context(|| format!("no line with {text:?}"))?
+        let context = || format!("no line with {text:?}");
+        timeout(WITHIN, found).await.with_context(context)?.with_context(context)
     }
 
     /// The standard error of the process. Returns `None` if it was not piped, or after the first call.

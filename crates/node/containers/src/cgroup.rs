@@ -313,9 +313,7 @@ impl Cgroup {
     /// The processes of all sessions in this group and its children.
     pub fn session_processes(&self) -> Vec<i32> {
         let dirs = self.0.first().map(|dir| with_children(dir)).unwrap_or_default();
-        let dirs = dirs.into_iter().filter(|dir| dir.file_name().is_some_and(|name| name == SESSIONS));
-        let texts = dirs.filter_map(|dir| fs::read_to_string(dir.join("cgroup.procs")).ok());
-        texts.flat_map(|text| text.lines().filter_map(|line| line.parse().ok()).collect::<Vec<_>>()).collect()
+        processes_in(dirs.into_iter().filter(|dir| dir.ends_with(SESSIONS))).unwrap_or_default()
     }
 
     /// Creates the group of a task and the one for its processes, if they do not exist. Returns the latter.
@@ -407,17 +405,14 @@ impl Cgroup {
 
     /// The running processes of the group and its children. Empty if the group does not exist.
     pub(crate) fn processes(&self) -> io::Result<Vec<i32>> {
-        let mut found = Vec::new();
-        for dir in self.0.iter().flat_map(|dir| with_children(dir)) {
-            match fs::read_to_string(dir.join("cgroup.procs")) {
-                Ok(text) => found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok())),
-                Err(error) if has_no_processes(&error) => {}
-                Err(error) => return Err(about(&dir, error)),
-            }
-        }
-        found.sort_unstable();
-        found.dedup();
-        Ok(found)
+        processes_in(self.0.iter().flat_map(|dir| with_children(dir)))
+    }
+
+    /// Like [`Self::processes`], without those of sessions. Subtracting one list from another would count a
+    /// process that a session starts between the two reads.
+    pub(crate) fn task_processes(&self) -> io::Result<Vec<i32>> {
+        let dirs = self.0.iter().flat_map(|dir| with_children(dir));
+        processes_in(dirs.filter(|dir| !dir.ends_with(SESSIONS)))
     }
 
     /// Removes the group and its children. They must not contain processes.
@@ -430,6 +425,22 @@ impl Cgroup {
         }
         Ok(())
     }
+}
+
+/// The running processes of these groups, without their children.
+fn processes_in(dirs: impl Iterator<Item = PathBuf>) -> io::Result<Vec<i32>> {
+    let mut found = Vec::new();
+    for dir in dirs {
+        match fs::read_to_string(dir.join("cgroup.procs")) {
+            Ok(text) => found.extend(text.lines().filter_map(|line| line.parse::<i32>().ok())),
+            Err(error) if has_no_processes(&error) => {}
+            Err(error) => return Err(about(&dir, error)),
+        }
+    }
+
+    found.sort_unstable();
+    found.dedup();
+    Ok(found)
 }
 
 /// The directory of a group and those of all groups below it. Parents come before their children.
@@ -493,7 +504,10 @@ fn has_no_processes(error: &io::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::process::{Command, Stdio};
+    use std::{
+        io::Read,
+        process::{Command, Stdio},
+    };
 
     use mesarch_proto::mesos::v1::{Resource, value::Scalar};
 
@@ -576,5 +590,35 @@ mod tests {
         run.remove().unwrap();
         assert!(run.0.iter().all(|dir| !dir.exists()));
         run.remove().unwrap();
+    }
+
+    #[test]
+    #[ignore = "system: needs control groups"]
+    fn a_process_that_a_session_has_just_started_does_not_belong_to_the_task() {
+        let group = Cgroup::root().unwrap().child(&format!("test-sessions-{}", std::process::id()));
+        let start = |group: &Cgroup, script: &str| {
+            let enter: Vec<_> =
+                group.0.iter().map(|dir| format!("echo 0 > {}/cgroup.procs", dir.display())).collect();
+            let script = format!("{} && echo; {script}", enter.join(" && "));
+            let mut shell = Command::new("sh");
+            shell.args(["-c", &script]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut child = shell.spawn().unwrap();
+            child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+            child
+        };
+        let mut task = start(&group.create_task().unwrap(), "read -r line");
+        let mut session = start(&group.create_sessions().unwrap(), "while sleep 0.001; do :; done");
+
+        let lists: Vec<_> = (0..500).map(|_| group.task_processes().unwrap()).collect();
+
+        for child in [&mut task, &mut session] {
+            child.kill().unwrap();
+            child.wait().unwrap();
+        }
+        while !group.processes().unwrap().is_empty() {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        group.remove().unwrap();
+        assert_eq!(lists.iter().find(|list| **list != [task.id().cast_signed()]), None);
     }
 }

@@ -124,29 +124,33 @@ impl TaskProcess {
     /// Sends a signal to all processes of the task. The sessions of operators get only SIGKILL, as in a
     /// container. Blocking.
     pub(crate) fn signal(&self, signal: Signal) {
-        if signal != Signal::KILL && !self.sessions().is_empty() {
+        if signal != Signal::KILL {
             for process in self.processes() {
                 send(process.pid, signal);
             }
             return;
         }
-        signal_tree(self.launch.child.id().map(|_| self.pid()), self.scope(), signal);
-        if signal == Signal::KILL {
-            // Processes of root can leave the control group.
-            signal_tree(None, TaskProcesses::Group(self.pid()), signal);
-        }
-    }
 
-    /// The processes of operators' sessions. Blocking.
-    fn sessions(&self) -> Vec<i32> {
-        self.group.as_ref().map(Cgroup::session_processes).unwrap_or_default()
+        signal_tree(self.launch.child.id().map(|_| self.pid()), self.scope(), signal);
+        // Processes of root can leave the control group.
+        signal_tree(None, TaskProcesses::Group(self.pid()), signal);
     }
 
     /// The processes of the running task, without the sessions of operators. Blocking.
     fn processes(&self) -> Vec<ProcessId> {
-        let sessions = self.sessions();
-        let own = tree(Some(self.pid()), self.scope()).into_iter().filter(|pid| !sessions.contains(pid));
-        own.filter_map(|pid| ProcessId::of(pid).ok()).collect()
+        let first = self.launch.child.id().map(|_| self.pid());
+        let mut pids = match &self.group {
+            Some(group) => group.task_processes().unwrap_or_default(),
+            None => tree(first, TaskProcesses::Group(self.pid())),
+        };
+
+        // The first process may not have entered the control group yet.
+        if let Some(first) = first
+            && !pids.contains(&first)
+        {
+            pids.push(first);
+        }
+        pids.into_iter().filter_map(|pid| ProcessId::of(pid).ok()).collect()
     }
 
     fn scope(&self) -> TaskProcesses<'_> {
