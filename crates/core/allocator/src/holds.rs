@@ -98,7 +98,8 @@ struct Claim {
     /// The agents of the planned and outstanding offers that meet the demand. They stand in for the hold.
     offered: Vec<AgentIx>,
     offered_at: Millis,
-    /// True if a client that is later in the order has launched a smaller task during the wait.
+    /// True if a client that is later in the order has launched a smaller task during the wait, or if any
+    /// client has kept an offer that the claim could have used until it expired.
     is_overtaken: bool,
     /// True if the wait is long or has had a hold. Others are not worth a log entry.
     is_recorded: bool,
@@ -469,6 +470,13 @@ impl Holds {
     /// Returns true if a client has a hold for new work.
     pub(crate) fn has_hold_for_new_work(&self, client: ClientIx) -> bool {
         self.held.range(ClaimKey::range_of(client)).any(|key| !key.id.kind.is_owed())
+    }
+
+    /// Records that an offer has expired for which a client was waiting.
+    pub(crate) fn mark_kept_waiting(&mut self, client: ClientIx) {
+        for (_, claim) in self.claims.range_mut(ClaimKey::range_of(client)) {
+            claim.is_overtaken = true;
+        }
     }
 
     /// Records that a task has ended. A hold on its agent may now start sooner, and allow less backfill.

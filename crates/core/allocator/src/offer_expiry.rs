@@ -79,7 +79,9 @@ pub(crate) struct OutstandingOffers {
 struct Competitor {
     client: ClientIx,
     can_use_agent: bool,
-    is_at_limit: bool,
+    /// True if its limit or the guarantees are in its way. Each offer to its own team takes a part of that.
+    lacks_quota: bool,
+    /// True if the guarantees are in its way. An offer to any team can take a part of what they leave.
     lacks_headroom: bool,
 }
 
@@ -88,6 +90,7 @@ struct Competitor {
 struct Competition {
     /// The offers that have a competitor.
     wanted: Vec<OutstandingOffer>,
+    competitors: Vec<Competitor>,
     /// The first end of a filter that keeps a client from being a competitor.
     filtered_until: Millis,
 }
@@ -289,9 +292,14 @@ impl Allocator {
         offers.retain(|offer| overdue.contains(&holder(offer)));
 
         let wanting = self.clients.wanting.clone();
-        let Competition { wanted, filtered_until } = self.demand(agent_ix, offers, &wanting);
+        let Competition { wanted, competitors, filtered_until } = self.demand(agent_ix, offers, &wanting);
         if wanted.is_empty() {
             return next.min(filtered_until);
+        }
+
+        // The next plan may split the resources among clients that do not use them, again and again.
+        for competitor in competitors {
+            self.holds.mark_kept_waiting(competitor.client);
         }
 
         // A competitor stays blocked until the tick after the end of its filter.
@@ -318,7 +326,7 @@ impl Allocator {
         let mut competitors: Vec<Competitor> =
             clients.ones().map(ClientIx).filter(is_other).map(|client| self.quota_needs(client)).collect();
         if competitors.is_empty() {
-            return Competition { wanted: Vec::new(), filtered_until };
+            return Competition { wanted: Vec::new(), competitors, filtered_until };
         }
 
         // Pretend that the offers are rescinded: their resources are free, and their quota is released.
@@ -346,7 +354,7 @@ impl Allocator {
                     let has_slot = self.has_slot_for(competitor.client, agent_ix, &free_resources.resources);
                     competitor.can_use_agent = is_offerable && (result.is_ok() || has_slot);
                     competitor.lacks_headroom &= frees_headroom;
-                    return competitor.can_use_agent || competitor.is_at_limit || competitor.lacks_headroom;
+                    return competitor.can_use_agent || competitor.lacks_quota;
                 }
             };
             filtered_until = filtered_until.min(until);
@@ -357,13 +365,13 @@ impl Allocator {
         self.book_in_quota(&offers, 1);
 
         offers.retain(|offer| competitors.iter().any(|competitor| self.is_wanted_by(offer, competitor)));
-        Competition { wanted: offers, filtered_until }
+        Competition { wanted: offers, competitors, filtered_until }
     }
 
     /// Determines whether quota keeps a client from getting resources on any agent.
     fn quota_needs(&self, client: ClientIx) -> Competitor {
         let competitor =
-            Competitor { client, can_use_agent: false, is_at_limit: false, lacks_headroom: false };
+            Competitor { client, can_use_agent: false, lacks_quota: false, lacks_headroom: false };
         if self.quotas.is_empty() || self.agents.withheld_for_quota.is_empty() {
             return competitor;
         }
@@ -376,14 +384,9 @@ impl Allocator {
                 || room.is_short_of(&self.kinds, minimum)
         };
 
-        let QuotaBounds { limit, headroom } = self.quotas.room(entry.quota);
-        let has_unmet_guarantee = entry.quota.is_some_and(|quota| self.quotas.has_unmet_guarantee_of(quota));
-        Competitor {
-            is_at_limit: is_short(QuotaBounds { limit, ..QuotaBounds::default() }),
-            lacks_headroom: !has_unmet_guarantee
-                && is_short(QuotaBounds { headroom, ..QuotaBounds::default() }),
-            ..competitor
-        }
+        let room = self.quotas.room_with_guarantee(entry.quota, |_| 0);
+        let headroom = QuotaBounds { headroom: room.headroom.clone(), ..QuotaBounds::default() };
+        Competitor { lacks_quota: is_short(room), lacks_headroom: is_short(headroom), ..competitor }
     }
 
     /// Releases the quota of offers (`sign` −1), or takes it again (1).
@@ -417,8 +420,8 @@ impl Allocator {
     }
 
     fn keeps_quota_from(&self, offer: &OutstandingOffer, competitor: &Competitor) -> bool {
-        let shares_limit = self.clients.get(offer.client).quota == self.clients.get(competitor.client).quota;
-        let needs_quota = competitor.lacks_headroom || (competitor.is_at_limit && shares_limit);
+        let shares_quota = self.clients.get(offer.client).quota == self.clients.get(competitor.client).quota;
+        let needs_quota = competitor.lacks_headroom || (competitor.lacks_quota && shares_quota);
         needs_quota && offer.resources.iter().any(counts)
     }
 

@@ -68,7 +68,7 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
         names.sort_by_cached_key(|name| OfferTurn::of(framework, name));
     }
 
-    let mut keeps_demands = false;
+    let mut defers_answer = false;
     for name in names {
         let Some(view) = ServiceView::new(&context, name) else {
             step.actions.push((name.clone(), ServiceAction::Remove));
@@ -76,8 +76,8 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
         };
         let mut actions = transition::transition(&view);
         if !actions.is_empty() {
-            // The next decision follows at once. A gap in the demands would end their holds.
-            keeps_demands |= framework.is_some_and(|framework| framework.waits_of(name).next().is_some());
+            let mut demands = framework.into_iter().flat_map(|framework| framework.demands());
+            defers_answer |= demands.any(|demand| demand.service == *name);
         } else if !context.is_paused() {
             actions = decide_slots(&view, &mut supply, &mut step);
         }
@@ -94,8 +94,12 @@ pub fn decide(state: &State, stack: &Stack, inputs: Inputs<'_>) -> Decision {
 
     let pulls = std::mem::take(&mut supply.pulls);
     let wanted = supply.answer_offers(&mut step);
-    if keeps_demands {
+
+    // The waiting slots of a service in transition have had no turn. The next decision follows at once, and
+    // they must not lose their offers or holds meanwhile.
+    if defers_answer {
         step.offers = None;
+        step.declines.clear();
     }
 
     Decision {

@@ -57,6 +57,5 @@ mod world;
 pub use cluster::{AGENT, Cluster};
 pub use coverage::Coverage;
 pub use invariants::Violation;
-pub use promises::SET_ASIDE;
 pub use run::{Options, Report, run};
 pub use scenario::{ENDLESS, InvalidScenario, Kind, Mount, OfferAnswer, Scenario, Service, Step, Work};

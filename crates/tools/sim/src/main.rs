@@ -28,7 +28,7 @@ use std::{
 
 use clap::{Parser, Subcommand, value_parser};
 use mesarch_sim::{
-    Coverage, Options, Report, SET_ASIDE, Scenario, run,
+    Coverage, Options, Report, Scenario, run,
     search::{Bounds, Exploration, search},
 };
 
@@ -62,9 +62,6 @@ struct Arguments {
     /// Run the scenario in this file.
     #[arg(long, value_name = "FILE", group = "single", conflicts_with_all = ["seeds", "first"])]
     scenario: Option<PathBuf>,
-    /// Fail on a promise that is set aside. A part of its text is enough.
-    #[arg(long, value_name = "PROMISE", value_parser = promise)]
-    enforce: Option<&'static str>,
     /// Print each event of the run that --seed or --scenario names.
     #[arg(long, requires = "single")]
     trace: bool,
@@ -103,23 +100,13 @@ fn fault(name: &str) -> Result<mesarch_fault_injection::Fault, String> {
     mesarch_fault_injection::Fault::named(name).ok_or_else(|| "unknown fault".to_owned())
 }
 
-fn promise(text: &str) -> Result<&'static str, String> {
-    let matching: Vec<_> = SET_ASIDE.iter().filter(|promise| promise.contains(text)).collect();
-    match matching[..] {
-        [promise] => Ok(promise),
-        _ => Err(format!("must be a part of exactly one of these:\n  {}", SET_ASIDE.join("\n  "))),
-    }
-}
-
 /// The sums of all runs.
 #[derive(Default)]
 struct Campaign {
     seeds: u64,
     simulated_ms: u64,
     coverage: Coverage,
-    /// The seeds that violate each promise that is set aside.
-    findings: BTreeMap<&'static str, Vec<u64>>,
-    /// The seeds that violate each other check.
+    /// The seeds that violate each check.
     failures: BTreeMap<&'static str, Vec<u64>>,
 }
 
@@ -133,9 +120,6 @@ impl Campaign {
         let Some(report) = report else { return };
         self.simulated_ms += report.simulated_ms;
         self.coverage.add(&report.coverage);
-        for finding in report.findings {
-            self.findings.entry(finding.invariant).or_default().push(seed);
-        }
     }
 }
 
@@ -199,7 +183,7 @@ fn failure_of(report: Option<&Report>) -> Option<&'static str> {
 
 /// Runs a scenario, shrinks it if it fails, and prints it with its result. Returns true if it passes.
 fn run_one(arguments: &Arguments, scenario: &Scenario) -> bool {
-    let options = Options { enforced: arguments.enforce, ..Options::default() };
+    let options = Options::default();
     let report = try_run(scenario, options);
     let failure = failure_of(report.as_ref());
     let scenario = if failure.is_some() && !arguments.no_shrink {
@@ -221,9 +205,6 @@ fn run_one(arguments: &Arguments, scenario: &Scenario) -> bool {
     if failure.is_some() || arguments.trace || arguments.scenario.is_some() {
         println!("  {}", report.lines.join("\n  "));
     }
-    for finding in &report.findings {
-        println!("set aside (--enforce makes it fail): {finding}");
-    }
 
     match &report.violation {
         Some(violation) => println!("FAILED: {violation}"),
@@ -234,11 +215,10 @@ fn run_one(arguments: &Arguments, scenario: &Scenario) -> bool {
 
 fn run_campaign(arguments: &Arguments) -> bool {
     let seeds = arguments.first..arguments.first.saturating_add(arguments.seeds);
-    let options = Options { enforced: arguments.enforce, ..Options::default() };
     let began = Instant::now();
     let mut last_progress = began;
     let mut campaign = Campaign::default();
-    run_in_parallel(seeds.clone(), options, |seed, report| {
+    run_in_parallel(seeds.clone(), |seed, report| {
         campaign.add(seed, report);
         if last_progress.elapsed() > PROGRESS_INTERVAL {
             last_progress = Instant::now();
@@ -252,8 +232,7 @@ fn run_campaign(arguments: &Arguments) -> bool {
     if !missing.is_empty() {
         println!("never occurred: {}", missing.join(", "));
     }
-    print_seeds("set aside", &mut campaign.findings);
-    print_seeds("FAILED", &mut campaign.failures);
+    print_failures(&mut campaign.failures);
     println!(
         "seeds {} to {}: {:.1} simulated hours in {:.0} s",
         seeds.start,
@@ -271,11 +250,11 @@ fn run_campaign(arguments: &Arguments) -> bool {
     campaign.failures.is_empty() && (missing.is_empty() || arguments.seeds < COVERAGE_SEEDS_MIN)
 }
 
-fn print_seeds(heading: &str, seeds_by_check: &mut BTreeMap<&'static str, Vec<u64>>) {
+fn print_failures(seeds_by_check: &mut BTreeMap<&'static str, Vec<u64>>) {
     for (check, seeds) in seeds_by_check {
         seeds.sort_unstable();
         println!(
-            "{heading}: {check}: {} seeds, first {:?}",
+            "FAILED: {check}: {} seeds, first {:?}",
             seeds.len(),
             &seeds[..seeds.len().min(SEEDS_SHOWN)]
         );
@@ -283,7 +262,7 @@ fn print_seeds(heading: &str, seeds_by_check: &mut BTreeMap<&'static str, Vec<u6
 }
 
 /// Runs the seeds on all processors, and passes each result of [`try_run`] to `on_report`.
-fn run_in_parallel(seeds: Range<u64>, options: Options, mut on_report: impl FnMut(u64, Option<Report>)) {
+fn run_in_parallel(seeds: Range<u64>, mut on_report: impl FnMut(u64, Option<Report>)) {
     let (sender, receiver) = mpsc::channel();
     let next = AtomicU64::new(seeds.start);
     thread::scope(|scope| {
@@ -294,7 +273,7 @@ fn run_in_parallel(seeds: Range<u64>, options: Options, mut on_report: impl FnMu
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= seeds.end
-                        || sender.send((seed, try_run(&Scenario::draw(seed), options))).is_err()
+                        || sender.send((seed, try_run(&Scenario::draw(seed), Options::default()))).is_err()
                     {
                         return;
                     }

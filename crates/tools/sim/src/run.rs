@@ -40,8 +40,6 @@ const FINAL_VERSION: u32 = 1000;
 /// Options of a simulation.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
-    /// A promise of [`SET_ASIDE`](crate::SET_ASIDE) whose violation ends the run like any other.
-    pub enforced: Option<&'static str>,
     /// If true, the report has a line for each event.
     pub traces_events: bool,
     /// The time in ms at which the run ends early, unless the repair has begun by then.
@@ -59,8 +57,6 @@ pub struct Report {
     pub coverage: Coverage,
     /// The last steps and the last starts and ends of tasks, or else all events.
     pub lines: Vec<String>,
-    /// The first violation of each promise that is set aside.
-    pub findings: Vec<Violation>,
     /// The violation that has ended the run, if any.
     pub violation: Option<Violation>,
 }
@@ -96,7 +92,6 @@ pub fn run(scenario: &Scenario, options: Options) -> Report {
         events: world.events,
         coverage: world.coverage,
         lines: world.lines.into(),
-        findings: world.watch.findings,
         violation: world.watch.violation,
     }
 }

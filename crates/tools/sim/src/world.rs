@@ -83,7 +83,7 @@ impl World {
             people: People::default(),
             works: BTreeMap::new(),
             history: Vec::new(),
-            watch: Watch::new(options.enforced),
+            watch: Watch::default(),
             promises: Promises::default(),
             coverage: Coverage::default(),
             lines: VecDeque::new(),

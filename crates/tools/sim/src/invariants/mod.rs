@@ -1,4 +1,4 @@
-//! The invariants of the simulation, one file each. The first violation ends the run, unless it is set aside.
+//! The invariants of the simulation, one file each. The first violation ends the run.
 
 mod accepted_known;
 mod at_rest;
@@ -36,7 +36,7 @@ pub(crate) use replicas_agree::check as check_replicas;
 pub(crate) use updates_in_order::Updates;
 
 use self::consent_given::Consents;
-use crate::{SET_ASIDE, host::Host, stacks::has_services};
+use crate::{host::Host, stacks::has_services};
 
 /// The tasks that a command launched.
 pub(crate) fn launched<'a>(
@@ -95,9 +95,6 @@ pub(crate) struct Watch {
     terminal_updates: TerminalUpdates,
     updates: Updates,
 
-    enforced: Option<&'static str>,
-    /// The first violation of each promise that is set aside.
-    pub(crate) findings: Vec<Violation>,
     pub(crate) violation: Option<Violation>,
 }
 
@@ -108,10 +105,6 @@ pub(crate) struct WatchBackup {
 }
 
 impl Watch {
-    pub(crate) fn new(enforced: Option<&'static str>) -> Self {
-        Self { enforced, ..Self::default() }
-    }
-
     pub(crate) fn back_up(&self) -> WatchBackup {
         let consents = self.consents.iter().map(|(stack, consents)| (stack.clone(), consents.logged.clone()));
         WatchBackup { image_data: self.image_data.clone(), consents: consents.collect() }
@@ -214,12 +207,8 @@ impl Watch {
     }
 
     pub(crate) fn note(&mut self, result: Result<(), Violation>) {
-        let Err(violation) = result else { return };
-        let name = violation.invariant;
-        if !SET_ASIDE.contains(&name) || self.enforced == Some(name) {
+        if let Err(violation) = result {
             self.violation.get_or_insert(violation);
-        } else if self.findings.iter().all(|finding| finding.invariant != name) {
-            self.findings.push(violation);
         }
     }
 }

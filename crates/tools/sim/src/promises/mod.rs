@@ -9,8 +9,8 @@
 //! arithmetic, and call no code that decides. Where the rules leave a choice, they assume the least favorable
 //! one for the waiting work.
 //!
-//! A promise is split by the obstacle that should not count, such as the team's limit. A known fault then
-//! sets aside only its own case.
+//! A promise is split by the obstacle that should not count, such as the team's limit. A failure then
+//! names its probable cause.
 
 mod backfill;
 mod launches;
@@ -42,12 +42,6 @@ use crate::{
     invariants::{self, Violation},
     world::World,
 };
-
-/// The promises that today's rules break. A random run reports their violations, and goes on.
-///
-/// Each has a scenario in `tests/findings` that must violate it. The commit that repairs a fault removes its
-/// promise from this list, and keeps the scenario.
-pub const SET_ASIDE: &[&str] = &[slots::HUNG_FRAMEWORKS_DELAY_LITTLE, slots::OFFERS_LEAVE_HEADROOM];
 
 /// Interval between two snapshots.
 const INTERVAL: Millis = Millis::from_secs(1);

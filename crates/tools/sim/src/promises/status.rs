@@ -73,7 +73,9 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         let is_broken = process.running_instance().is_some_and(|(_, program)| program.command == BROKEN);
         name.is_some_and(|name| (name.stack, name.service) == (stack, service)) && !is_broken
     };
-    if slot.stack.is_removing_service(service) || processes.any(is_up) {
+    // An overloaded leader drops the updates that report the ends.
+    let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
+    if slot.stack.is_removing_service(service) || processes.any(is_up) || is_overloaded {
         return;
     }
 

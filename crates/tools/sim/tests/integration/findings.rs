@@ -1,15 +1,11 @@
-//! Runs the scenarios in `tests/findings`. The first line of each names a promise.
-//!
-//! While that promise is set aside, the scenario must violate it. After the repair, the scenario must pass.
+//! Runs the scenarios in `tests/findings`. Each once broke the promise that its first line names.
 
-use mesarch_sim::{Options, SET_ASIDE, Scenario, run};
+use mesarch_sim::{Options, Scenario, run};
 
-/// Number of seeds with which a scenario may look for its violation. Some violations are races.
-const SEEDS_TO_FAIL: u64 = 64;
-/// Number of seeds with which a repaired scenario must pass in `cargo test`.
-const SEEDS_TO_PASS: u64 = 2;
-/// Marks a scenario that must pass, although other faults still break its promise.
-const REPAIRED: &str = "// Repaired: ";
+/// Number of seeds for each scenario in `cargo test`.
+const SEEDS: u64 = 2;
+/// Number of seeds in the long test. Some faults were races.
+const SEEDS_OF_LONG_TEST: u64 = 64;
 
 macro_rules! findings {
     ($($name:ident,)*) => {
@@ -17,7 +13,7 @@ macro_rules! findings {
         $(
             #[test]
             fn $name() {
-                check(include_str!(concat!("../findings/", stringify!($name), ".ron")), SEEDS_TO_PASS);
+                check(include_str!(concat!("../findings/", stringify!($name), ".ron")), SEEDS);
             }
         )*
     };
@@ -44,11 +40,13 @@ findings! {
     new_writer_waits_for_nobody,
     offers_take_headroom,
     offers_take_headroom_of_hold,
+    paused_rollout_keeps_removed_slots,
     port_is_not_held,
     queue_takes_new_agent,
     queue_takes_quota_of_lost_instance,
     restore_counts_port_twice,
     restore_keeps_quota_of_drain,
+    restore_leaves_instance_unready,
     retry_avoids_rebooted_agent,
     return_of_agent_hides_outage,
     returned_place_exceeds_limit,
@@ -58,42 +56,20 @@ findings! {
     stall_hides_other_service,
     stuck_drain_is_not_named,
     taken_port_is_not_named,
+    transition_declines_offer,
     two_writers_after_gone,
     two_writers_after_maintenance,
     update_sticks_at_limit,
 }
 
-fn promise_of(text: &'static str) -> &'static str {
-    text.lines()
-        .next()
-        .and_then(|line| line.strip_prefix("// Promise: "))
-        .expect("the first line names a promise")
-}
-
-fn check(text: &'static str, seeds_to_pass: u64) {
-    let promise = promise_of(text);
+fn check(text: &'static str, seeds: u64) {
     let scenario = Scenario::parse(text).expect("a valid scenario");
-    let is_set_aside = SET_ASIDE.contains(&promise) && !text.contains(REPAIRED);
-    let seeds = if is_set_aside { SEEDS_TO_FAIL } else { seeds_to_pass };
 
     for seed in scenario.seed..scenario.seed + seeds {
-        let report = run(
-            &Scenario { seed, ..scenario.clone() },
-            Options { enforced: Some(promise), ..Options::default() },
-        );
-        match report.violation {
-            Some(violation) if is_set_aside && violation.invariant == promise => return,
-            Some(violation) => panic!("{}\nseed {seed}: {violation}", report.lines.join("\n")),
-            None => {}
+        let report = run(&Scenario { seed, ..scenario.clone() }, Options::default());
+        if let Some(violation) = report.violation {
+            panic!("{}\nseed {seed}: {violation}", report.lines.join("\n"));
         }
-    }
-    assert!(!is_set_aside, "the scenario keeps its promise; if that is repaired, remove it from SET_ASIDE");
-}
-
-#[test]
-fn each_promise_that_is_set_aside_has_a_scenario() {
-    for promise in SET_ASIDE {
-        assert!(ALL.iter().any(|text| promise_of(text) == *promise && !text.contains(REPAIRED)), "{promise}");
     }
 }
 
@@ -104,7 +80,7 @@ mod long {
     #[ignore = "long"]
     fn repaired_scenarios_pass_with_all_seeds() {
         for text in ALL {
-            check(text, SEEDS_TO_FAIL);
+            check(text, SEEDS_OF_LONG_TEST);
         }
     }
 }

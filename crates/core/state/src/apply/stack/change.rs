@@ -7,6 +7,7 @@ use std::{
 
 use mesarch_types::{CommandStamp, FrameworkId, Millis, Role, text::service_of_one_off};
 
+use super::instances::can_serve;
 use crate::{
     LEVEL_2,
     apply_context::ApplyContext,
@@ -402,7 +403,7 @@ impl Stack {
         self.check_is_service(name)?;
         if let Some(service) = self.service_mut(name).filter(|service| !service.is_stopped) {
             service.is_stopped = true;
-            service.slots.clear();
+            service.remove_slots(|_| true);
             self.record_progress(at, name, "stopped");
         }
         Ok(())
@@ -515,6 +516,8 @@ impl State {
         let has_unheard_agent = self.unheard_agent().is_some();
         self.expect_reports_of_absent_stacks(has_unheard_agent);
 
+        let now = self.meta.now;
+        let level = self.level();
         let names: Vec<_> = self.stacks.keys().cloned().collect();
         for name in names {
             let Some(stack) =
@@ -542,11 +545,20 @@ impl State {
                 }
                 // The changes of health since the backup are lost. Executors repeat only that a task is
                 // unhealthy.
-                for instance in service.instances.values_mut().map(Arc::make_mut) {
+                for (id, instance) in &mut service.instances {
+                    let instance = Arc::make_mut(instance);
                     instance.is_healthy = Some(true);
                     instance.unhealthy_since = None;
+
+                    // No further update may come that would make it ready.
+                    let task = self.tasks.get(&(stack.framework.clone(), id.clone()));
+                    if instance.is_reachable && task.is_some_and(|task| can_serve(task)) {
+                        instance.ready_since.get_or_insert(now);
+                        instance.has_been_ready = true;
+                    }
                 }
             }
+            stack.track_outages(CommandStamp { now, ..at }, level);
         }
     }
 }

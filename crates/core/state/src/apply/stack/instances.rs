@@ -284,8 +284,7 @@ impl Stack {
         } else {
             None
         };
-        let is_ready =
-            is_reachable && task.state == TaskState::Running && is_healthy == Some(true) && !task.is_victim();
+        let is_ready = is_reachable && can_serve(task) && is_healthy == Some(true);
 
         let service = self.service_mut(name)?;
         service.reset_backoff(at, &before);
@@ -523,6 +522,11 @@ impl Service {
             slot.reset_failures();
         }
     }
+}
+
+/// Returns true if the instance of a task is ready, provided that it is reachable and healthy.
+pub(super) fn can_serve(task: &Task) -> bool {
+    task.state == TaskState::Running && !task.is_victim()
 }
 
 fn has_exceeded_memory_limit(task: &Task) -> bool {

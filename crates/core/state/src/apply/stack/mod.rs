@@ -152,7 +152,8 @@ impl Stack {
         }
 
         service.has_replicas_of_level_1 &= service.replicas > 1;
-        service.slots.retain(|slot, _| slot.number <= service.replicas);
+        let replicas = service.replicas;
+        service.remove_slots(|id| id.number > replicas);
         if !service.is_stopped {
             service.add_replicas();
         }
@@ -275,6 +276,17 @@ impl Service {
         self.succeeded.retain(|earlier| *earlier != template);
         self.succeeded.push(template);
         self.succeeded.drain(..self.succeeded.len().saturating_sub(RUNS_KEPT));
+    }
+
+    /// Removes slots. An active rollout keeps its spare quota, but not theirs.
+    fn remove_slots(&mut self, is_removed: impl Fn(SlotId) -> bool) {
+        let removed: Vec<SlotId> = self.slots.keys().copied().filter(|id| is_removed(*id)).collect();
+        for id in removed {
+            if let Some(slot) = self.slots.remove(&id) {
+                let rest = self.rollout.peak_charge.saturating_sub(&slot.granted());
+                self.rollout.peak_charge = rest.without_zeros();
+            }
+        }
     }
 
     fn add_replicas(&mut self) {

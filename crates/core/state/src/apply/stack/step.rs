@@ -148,7 +148,10 @@ impl ApplyContext<'_> {
                 }
             }
             ServiceAction::RemoveSlot(id) => {
-                service.slots.remove(&id).ok_or(UNKNOWN)?;
+                if !service.slots.contains_key(&id) {
+                    return Err(UNKNOWN);
+                }
+                service.remove_slots(|other| other == id);
             }
             ServiceAction::SetWait(id, reason) => {
                 let slot = service.slot_mut(id).ok_or(UNKNOWN)?;
