@@ -1,22 +1,23 @@
 //! Agents: their resources, the frameworks that hold them, and the frameworks that an agent has nothing for.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use mesarch_types::{AgentCapability, AgentId, AgentView, Millis, Quantities, Resource, Resources};
+use mesarch_types::{AgentId, AgentView, Millis, Quantities, RefuseFilter, Resource, Resources};
 use smallvec::SmallVec;
 
 use crate::{
-    Config,
-    allocator::Allocator,
     bit_set::BitSet,
     client::Clients,
-    filter::Filter,
     hash::salt,
-    index::{AgentIx, ClientIx, Index, Slab},
-    inverse_offers::InverseOfferState,
+    index::{AgentIx, ClientIx, FrameworkIx, Index, Slab},
     resource_kinds::{Amount, FreeResources, ResourceKinds, ResourceTraits},
-    settings::Whitelist,
 };
+
+/// Hosts whose agents may be offered.
+pub(crate) type Whitelist = BTreeSet<Arc<str>>;
 
 /// The resources that a client holds on an agent.
 #[derive(Clone, Debug)]
@@ -35,6 +36,22 @@ pub(crate) struct Declined {
     pub(crate) client: ClientIx,
     pub(crate) generation: u32,
     pub(crate) resources: Resources,
+}
+
+/// An offer filter of a client for an agent.
+#[derive(Clone, Debug)]
+pub(crate) struct Filter {
+    pub(crate) client: ClientIx,
+    /// The client's generation when it set the filter.
+    pub(crate) generation: u32,
+    pub(crate) refusal: RefuseFilter,
+}
+
+/// Outstanding and declined inverse offers of one agent.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct InverseOfferState {
+    pub(crate) outstanding: Vec<FrameworkIx>,
+    pub(crate) refusals: Vec<(FrameworkIx, Millis)>,
 }
 
 /// Agent properties that every decision needs.
@@ -84,7 +101,7 @@ pub(crate) struct Agent {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ColdFields {
     /// The agent's part of the cluster's totals, in which a shared resource counts once.
-    total_amounts: Vec<Amount>,
+    pub(crate) total_amounts: Vec<Amount>,
     pub(crate) inverse_offers: InverseOfferState,
 }
 
@@ -161,6 +178,11 @@ impl Agent {
     /// Total resources of the agent. Empty if the agent is not known yet.
     pub(crate) fn total(&self) -> &Resources {
         &self.total.resources
+    }
+
+    pub(crate) fn replace_total(&mut self, total: FreeResources) {
+        self.total = total;
+        self.free = None;
     }
 
     /// Returns the resources that can be offered: all that are not held, and always the shared ones.
@@ -262,6 +284,16 @@ impl Agents {
         self.by_id.get(id)
     }
 
+    /// The known agents among `ids`, in the same order.
+    pub(crate) fn find_all<'a>(&self, ids: impl IntoIterator<Item = &'a AgentId>) -> Vec<AgentIx> {
+        ids.into_iter().filter_map(|id| self.find(id)).collect()
+    }
+
+    /// Returns false if the last plan has left an agent to nobody, and the next one would do the same.
+    pub(crate) fn may_have_changed(&self, agent_ix: AgentIx) -> bool {
+        self.dirty.has(agent_ix.0) || self.withheld_for_quota.has(agent_ix.0)
+    }
+
     pub(crate) fn find_or_new(&mut self, id: &AgentId) -> AgentIx {
         if let Some(agent_ix) = self.by_id.get(id) {
             return agent_ix;
@@ -287,7 +319,7 @@ impl Agents {
         self.dirty.set(agent_ix.0);
     }
 
-    fn forget(&mut self, agent_ix: AgentIx) -> Option<Agent> {
+    pub(crate) fn forget(&mut self, agent_ix: AgentIx) -> Option<Agent> {
         let agent = self.slots.remove(agent_ix)?;
         self.by_id.remove(&agent.id);
         self.with_borrowers.clear(agent_ix.0);
@@ -299,113 +331,4 @@ impl Agents {
         }
         Some(agent)
     }
-}
-
-impl Allocator {
-    /// Removes an agent that is not known and of which nothing is held any more.
-    pub(crate) fn remove_if_unreferenced(&mut self, agent_ix: AgentIx) {
-        let agent = &mut self.agents.slots[agent_ix];
-        if agent.view.is_none() && agent.holders.is_empty() {
-            self.filters.forget_all(agent_ix, agent);
-            self.agents.forget(agent_ix);
-            self.inverse.forget(agent_ix);
-        }
-    }
-
-    /// Adds an agent or replaces its data.
-    pub(crate) fn replace_agent(&mut self, view: AgentView) {
-        let agent_ix = self.agents.find_or_new(&view.id);
-        let agent = &mut self.agents.slots[agent_ix];
-        agent.version = view.version;
-        if agent.view.as_deref().is_some_and(|old| only_version_differs(old, &view)) {
-            agent.view = Some(Arc::new(view));
-            return;
-        }
-
-        // The new data may change the agent's free resources, and whether they count for quota.
-        let was_offerable = self.is_offerable(agent_ix);
-        self.count_free(agent_ix, -1);
-        self.replace_view(agent_ix, view);
-        self.count_free(agent_ix, 1);
-
-        if !was_offerable && self.is_offerable(agent_ix) {
-            self.agents.arrived.set(agent_ix.0);
-        }
-    }
-
-    fn replace_view(&mut self, agent_ix: AgentIx, view: AgentView) {
-        let agent = &mut self.agents.slots[agent_ix];
-        agent.hot = hot_fields_of(&view, &self.config);
-        let old = agent.view.replace(Arc::new(view));
-        let Some(new) = &agent.view else { return };
-
-        let old = old.as_deref();
-        let same_outage =
-            old.map_or(new.unavailability.is_none(), |old| old.unavailability == new.unavailability);
-        let same_total = old.is_some_and(|old| old.total == new.total);
-        let same_attributes = old.is_none_or(|old| old.attributes == new.attributes);
-
-        if !same_total {
-            self.kinds.subtract_total(&agent.cold.total_amounts);
-            self.quotas.book_reservations(&mut self.kinds, &agent.total.resources, -1);
-            self.quotas.book_reservations(&mut self.kinds, &new.total, 1);
-            let amounts = self.kinds.amounts_of(&new.total, |_| true);
-            self.kinds.add_total(&amounts);
-            agent.cold.total_amounts = amounts;
-            agent.total = self.kinds.shared_stock(new.total.clone(), &self.config.min_allocatable);
-            agent.free = None;
-            // Every share depends on the cluster's total.
-            self.tree.mark_all_stale();
-        }
-
-        agent.blocked.clear_all();
-        self.agents.may_have_free.set(agent_ix.0);
-        self.agents.dirty.put(agent_ix.0, agent.is_active());
-        if !same_attributes {
-            self.filters.forget_all(agent_ix, agent);
-        }
-
-        if !same_outage {
-            self.unavailability_changed(agent_ix);
-        } else if self.agents.slots[agent_ix].is_active() {
-            self.inverse.mark_due(agent_ix);
-        }
-    }
-
-    /// Removes an agent and releases all resources held on it.
-    pub(crate) fn drop_agent(&mut self, id: &AgentId) {
-        let Some(agent_ix) = self.agents.find(id) else { return };
-        self.offers.remove_agent(agent_ix);
-        self.reclaimed.remove(&agent_ix);
-        self.holds.forget_offers_of(agent_ix);
-
-        for holder in self.agents.slots[agent_ix].holders.clone() {
-            self.release(holder.client, agent_ix, &holder.held);
-            self.release_if_idle(holder.client);
-        }
-
-        self.filters.forget_all(agent_ix, &mut self.agents.slots[agent_ix]);
-        self.count_free(agent_ix, -1);
-        if let Some(agent) = self.agents.forget(agent_ix) {
-            self.kinds.subtract_total(&agent.cold.total_amounts);
-            self.quotas.book_reservations(&mut self.kinds, &agent.total.resources, -1);
-            self.inverse.forget(agent_ix);
-            self.tree.mark_all_stale();
-        }
-    }
-}
-
-fn hot_fields_of(view: &AgentView, config: &Config) -> HotFields {
-    HotFields {
-        active: view.active,
-        gpus: view.total.iter_counted().any(|(resource, _)| &*resource.name == "gpus"),
-        // If the masters have no region, no agent counts as remote.
-        is_remote: config.region.is_some() && view.region.is_some() && view.region != config.region,
-        multi_role: view.capabilities.has(AgentCapability::MultiRole),
-        hierarchical_role: view.capabilities.has(AgentCapability::HierarchicalRole),
-    }
-}
-
-fn only_version_differs(old: &AgentView, new: &AgentView) -> bool {
-    AgentView { version: new.version, ..old.clone() } == *new
 }

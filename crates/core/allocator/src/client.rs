@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mesarch_types::{FrameworkCapability, FrameworkId, FrameworkView, Millis, Role};
+use mesarch_types::{FrameworkId, FrameworkView, Millis, Role};
 
 use crate::{
-    allocator::Allocator,
     bit_set::BitSet,
     index::{ClientIx, FrameworkIx, Index, NodeIx, QuotaIx, Slab},
-    role_tree::WeightAndPriority,
 };
 
 #[derive(Clone, Debug)]
@@ -21,7 +19,7 @@ pub(crate) struct Framework {
     /// Sequence number of the last expiry of an offer; `None` if none has expired since the last answer.
     pub(crate) last_expiry: Option<u64>,
     /// The user with whose other jobs a job competes as one.
-    user: Option<String>,
+    pub(crate) user: Option<String>,
     clients: BTreeMap<Role, ClientIx>,
 }
 
@@ -81,6 +79,16 @@ pub(crate) struct Clients {
     renewals_before: u64,
 }
 
+/// The clients that a change of their framework has ended.
+#[derive(Debug, Default)]
+#[must_use]
+pub(crate) struct ClientChanges {
+    /// Clients that have ceased to want offers.
+    pub(crate) stopped: Vec<ClientIx>,
+    /// Clients that were removed. Their slots will be reused.
+    pub(crate) removed: Vec<ClientIx>,
+}
+
 /// Maximum number of stored renewals. An agent that has missed more than these clears all its blocked
 /// clients.
 const RENEWALS_MAX: usize = 1024;
@@ -117,6 +125,14 @@ impl Clients {
 
     pub(crate) fn view_of(&self, client: ClientIx) -> Option<&FrameworkView> {
         self.frameworks[self.slots[client].framework].view.as_ref()
+    }
+
+    pub(crate) fn framework_id(&self, client: ClientIx) -> &FrameworkId {
+        &self.frameworks[self.slots[client].framework].id
+    }
+
+    pub(crate) fn is_stack(&self, client: ClientIx) -> bool {
+        self.view_of(client).is_some_and(|view| view.is_built_in)
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = ClientIx> {
@@ -165,7 +181,55 @@ impl Clients {
         self.frameworks[framework_ix].user.get_or_insert_with(|| user.to_owned());
     }
 
-    fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
+    /// Adds a client that wants no offers yet.
+    pub(crate) fn insert(
+        &mut self,
+        framework: FrameworkIx,
+        role: &Role,
+        leaf: NodeIx,
+        quota: Option<QuotaIx>,
+    ) -> ClientIx {
+        self.last_generation = self.last_generation.wrapping_add(1);
+        let client = self.slots.insert(Client {
+            framework,
+            role: role.clone(),
+            leaf,
+            generation: self.last_generation,
+            wanting: false,
+            holds_on: 0,
+            quota,
+            unserved_since: NOT_SEEN,
+            has_used: false,
+            busy_until: 0,
+        });
+
+        self.frameworks[framework].clients.insert(role.clone(), client);
+        self.idle.clear(client.0);
+        self.renewed.set(client.0);
+        client
+    }
+
+    pub(crate) fn remove(&mut self, client: ClientIx) {
+        let Some(entry) = self.slots.remove(client) else { return };
+        self.frameworks[entry.framework].clients.remove(&entry.role);
+        self.renewed.clear(client.0);
+        self.quiet.clear(client.0);
+        self.hoarding.clear(client.0);
+    }
+
+    /// Removes a framework that is unknown and has no clients. Returns true if it was removed.
+    pub(crate) fn remove_if_unreferenced(&mut self, framework: FrameworkIx) -> bool {
+        let Some(entry) = self.frameworks.get(framework) else { return false };
+        if entry.view.is_some() || !entry.clients.is_empty() {
+            return false;
+        }
+
+        self.by_id.remove(&entry.id);
+        self.frameworks.remove(framework);
+        true
+    }
+
+    pub(crate) fn framework_or_new(&mut self, id: &FrameworkId) -> FrameworkIx {
         if let Some(framework_ix) = self.by_id.get(id) {
             return framework_ix;
         }
@@ -182,180 +246,4 @@ impl Clients {
         self.by_id.insert(id.clone(), framework_ix);
         framework_ix
     }
-}
-
-impl Allocator {
-    /// Returns the client, and creates it if it is unknown. Held resources may be recorded before their
-    /// framework is known.
-    pub(crate) fn client_or_new(&mut self, framework: &FrameworkId, role: &Role) -> ClientIx {
-        let framework_ix = self.clients.framework_or_new(framework);
-        if let Some(client) = self.clients.find(framework_ix, role) {
-            return client;
-        }
-
-        self.clients.last_generation = self.clients.last_generation.wrapping_add(1);
-        let quota = self.quotas.of_role(role);
-        let client = self.clients.slots.insert(Client {
-            framework: framework_ix,
-            role: role.clone(),
-            // A placeholder: the tree needs the client's slot to create the leaf.
-            leaf: self.tree.root(),
-            generation: self.clients.last_generation,
-            wanting: false,
-            holds_on: 0,
-            quota,
-            unserved_since: NOT_SEEN,
-            has_used: false,
-            busy_until: 0,
-        });
-
-        self.clients.idle.clear(client.0);
-        self.clients.index_responsiveness(client);
-        if let Some(quota) = quota {
-            self.quotas.add_client(quota, client);
-        }
-
-        let own = self.framework_preference(framework);
-        let preferences = &self.preferences;
-        let default = WeightAndPriority::default();
-        let preference_of = |path: &str| preferences.get(path).copied().unwrap_or(default);
-        let user = self.clients.frameworks[framework_ix].user.as_deref();
-        let parent = self.tree.add_parents(role, user, preference_of);
-        let leaf = self.tree.add_client(parent, framework, client, own);
-        self.clients.slots[client].leaf = leaf;
-        if let Some(view) = &self.clients.frameworks[framework_ix].view {
-            self.tree.describe_client(leaf, view);
-        }
-
-        self.clients.frameworks[framework_ix].clients.insert(role.clone(), client);
-        self.clients.renewed.set(client.0);
-        client
-    }
-
-    /// Adds a framework or replaces its data.
-    pub(crate) fn replace_framework(&mut self, view: FrameworkView) {
-        let framework_ix = self.clients.framework_or_new(&view.id);
-        let old = self.clients.frameworks[framework_ix].view.replace(view.clone());
-        if old.as_ref().is_some_and(|old| only_version_differs(old, &view)) {
-            return;
-        }
-
-        for role in &view.roles {
-            self.client_or_new(&view.id, role);
-        }
-
-        let same_requirements = old.as_ref().is_some_and(|old| {
-            (old.capabilities, &old.min_allocatable, &old.constraints)
-                == (view.capabilities, &view.min_allocatable, &view.constraints)
-        });
-        if view.active && old.as_ref().is_none_or(|old| !old.active) {
-            self.inverse.mark_all_due();
-        }
-
-        for client in self.clients.of(framework_ix) {
-            self.update_client(client, old.as_ref(), Some(&view));
-            self.tree.describe_client(self.clients.get(client).leaf, &view);
-            if !same_requirements {
-                self.clients.renewed.set(client.0);
-            }
-            self.release_if_idle(client);
-        }
-    }
-
-    /// Removes a framework. Its resources stay held until they are given back.
-    pub(crate) fn drop_framework(&mut self, id: &FrameworkId) {
-        let Some(framework_ix) = self.clients.framework(id) else {
-            return;
-        };
-
-        let old = self.clients.frameworks[framework_ix].view.take();
-        for client in self.clients.of(framework_ix) {
-            self.update_client(client, old.as_ref(), None);
-            self.release_if_idle(client);
-        }
-        self.release_framework(framework_ix);
-    }
-
-    fn update_client(&mut self, client: ClientIx, old: Option<&FrameworkView>, new: Option<&FrameworkView>) {
-        let role = self.clients.slots[client].role.clone();
-        let is_active_in_role =
-            |view: Option<&FrameworkView>| view.is_some_and(|view| view.active && view.roles.contains(&role));
-        let wants = |view: Option<&FrameworkView>| view.is_some_and(|view| view.wants(&role));
-        let disconnected_or_left = is_active_in_role(old) && !is_active_in_role(new);
-        let unsuppressed = is_active_in_role(old) && !wants(old) && wants(new);
-        if disconnected_or_left || unsuppressed {
-            self.clients.begin_generation(client);
-        }
-        if unsuppressed {
-            self.clients.note_call(self.clients.get(client).framework);
-        }
-
-        let takes_revocable =
-            new.is_some_and(|view| view.capabilities.has(FrameworkCapability::RevocableResources));
-        self.clients.accept_revocable.put(client.0, takes_revocable);
-        let has_own_minimum = new.is_some_and(|view| view.min_allocatable.contains_key(&role));
-        self.clients.with_own_minimum.put(client.0, has_own_minimum);
-        self.set_wanting(client, wants(new));
-    }
-
-    fn set_wanting(&mut self, client: ClientIx, wanting: bool) {
-        let entry = &mut self.clients.slots[client];
-        if entry.wanting == wanting {
-            return;
-        }
-
-        entry.wanting = wanting;
-        entry.unserved_since = NOT_SEEN;
-        self.tree.set_wanting(entry.leaf, wanting);
-        self.clients.wanting.put(client.0, wanting);
-        self.update_sparing(client);
-        if wanting {
-            self.clients.renewed.set(client.0);
-        } else {
-            self.end_claims(client);
-            self.gangs.remove(client);
-        }
-    }
-
-    /// Removes a client that holds nothing and whose framework no longer has the role.
-    pub(crate) fn release_if_idle(&mut self, client: ClientIx) {
-        let entry = &self.clients.slots[client];
-        if entry.holds_on > 0 {
-            return;
-        }
-        let framework_ix = entry.framework;
-        let role = &entry.role;
-        let view = self.clients.frameworks[framework_ix].view.as_ref();
-        if view.is_some_and(|view| view.roles.contains(role)) {
-            return;
-        }
-
-        self.tree.remove_client(entry.leaf);
-        if let Some(quota) = entry.quota {
-            self.quotas.remove_client(quota, client);
-        }
-        self.clients.frameworks[framework_ix].clients.remove(role);
-        self.clients.slots.remove(client);
-        self.clients.renewed.clear(client.0);
-        self.clients.quiet.clear(client.0);
-        self.clients.hoarding.clear(client.0);
-        self.holds.forget_launches_of(client);
-
-        self.release_framework(framework_ix);
-    }
-
-    fn release_framework(&mut self, framework_ix: FrameworkIx) {
-        let Some(entry) = self.clients.frameworks.get(framework_ix) else {
-            return;
-        };
-        if entry.view.is_none() && entry.clients.is_empty() {
-            self.clients.by_id.remove(&entry.id);
-            self.clients.frameworks.remove(framework_ix);
-            self.forget_inverse_offers(framework_ix);
-        }
-    }
-}
-
-fn only_version_differs(old: &FrameworkView, new: &FrameworkView) -> bool {
-    FrameworkView { version: new.version, ..old.clone() } == *new
 }

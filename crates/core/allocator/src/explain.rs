@@ -11,12 +11,17 @@ use mesarch_types::{AgentId, FrameworkId, FrameworkView, Millis, Quantities, Rol
 use serde::{Serialize, Serializer};
 
 use crate::{
+    accounting::Accounting,
     allocation_cycle::{AgentRemainder, AllocationCycle},
-    allocator::Allocator,
+    claims::Claims,
     eligibility::Refusal,
-    hash::mix,
+    gangs::Gangs,
+    holds::booking::{book_others, end_bookings},
     index::{AgentIx, ClientIx},
+    offer_expiry::holders_before,
+    outstanding_offers::OutstandingOffers,
     resource_kinds::FreeResources,
+    selection::{guaranteed_roles, pick_guaranteed},
 };
 
 /// A reason for a missing offer.
@@ -210,15 +215,26 @@ impl fmt::Display for Why {
     }
 }
 
-impl Allocator {
-    /// Explains why `framework` has no offer of `agent`, or of any agent if `agent` is `None`.
-    ///
-    /// Returns a reason for each of the framework's roles, or one for all roles. If several agents have the
-    /// same reason, they are counted together. `now` is cluster time.
-    pub fn explain(&mut self, framework: &FrameworkId, agent: Option<&AgentId>, now: Millis) -> Vec<Why> {
+/// The inputs of an explanation.
+pub(crate) struct Explainer<'a> {
+    pub(crate) accounting: &'a mut Accounting,
+    pub(crate) claims: &'a Claims,
+    pub(crate) gangs: &'a Gangs,
+    pub(crate) offers: &'a OutstandingOffers,
+}
+
+impl Explainer<'_> {
+    /// Returns the reasons for each role of a framework, on one agent or on all.
+    pub(crate) fn explain(
+        &mut self,
+        framework: &FrameworkId,
+        agent: Option<&AgentId>,
+        now: Millis,
+    ) -> Vec<Why> {
         let about_all = |reason| vec![Why { role: None, agent: agent.cloned(), agents: 0, reason }];
-        let view = self.clients.framework(framework);
-        let Some(mut view) = view.and_then(|framework_ix| self.clients.frameworks[framework_ix].view.clone())
+        let view = self.accounting.clients.framework(framework);
+        let Some(mut view) =
+            view.and_then(|framework_ix| self.accounting.clients.frameworks[framework_ix].view.clone())
         else {
             return about_all(Reason::FrameworkUnknown);
         };
@@ -229,12 +245,14 @@ impl Allocator {
             return about_all(Reason::NoRole);
         }
 
-        self.now = self.now.max(now);
+        self.accounting.now = self.accounting.now.max(now);
 
-        let is_known = |agent_ix: &AgentIx| self.agents.slots[*agent_ix].view.is_some();
+        let is_known = |agent_ix: &AgentIx| self.accounting.agents.slots[*agent_ix].view.is_some();
         let agent_ixs: Vec<AgentIx> = match agent {
-            Some(id) => self.agents.find(id).filter(is_known).into_iter().collect(),
-            None => self.agents.slots.iter().map(|(agent_ix, _)| agent_ix).filter(is_known).collect(),
+            Some(id) => self.accounting.agents.find(id).filter(is_known).into_iter().collect(),
+            None => {
+                self.accounting.agents.slots.iter().map(|(agent_ix, _)| agent_ix).filter(is_known).collect()
+            }
         };
         if agent_ixs.is_empty() {
             return about_all(if agent.is_some() { Reason::AgentUnknown } else { Reason::NoAgents });
@@ -250,12 +268,17 @@ impl Allocator {
             }
         }
         if !view.roles.is_empty() {
-            let holds = self.book_holds(framework);
+            let bookings = book_others(self.accounting, self.claims, framework);
             reasons.extend(self.explain_agents(&view, agent_ixs, now));
-            self.unbook_holds(holds);
+            end_bookings(self.accounting, bookings);
         }
 
-        if self.clients.framework(framework).is_some_and(|framework_ix| self.clients.hoards(framework_ix)) {
+        if self
+            .accounting
+            .clients
+            .framework(framework)
+            .is_some_and(|framework_ix| self.accounting.clients.hoards(framework_ix))
+        {
             reasons.push(Why { role: None, agent: None, agents: 0, reason: Reason::Hoards });
         }
         reasons
@@ -270,7 +293,7 @@ impl Allocator {
         let mut best_needed = String::new();
         let mut largest = String::new();
         for agent_ix in agent_ixs {
-            let total = self.agents.slots[*agent_ix].total();
+            let total = self.accounting.agents.slots[*agent_ix].total();
             let total = total.filter(|resource| resource.is_allocatable_to(role));
             for needed in alternatives {
                 let total: Quantities =
@@ -295,7 +318,7 @@ impl Allocator {
     fn explain_agents(&mut self, view: &FrameworkView, agent_ixs: Vec<AgentIx>, now: Millis) -> Vec<Why> {
         let mut groups: BTreeMap<(Option<Role>, Reason), (u32, AgentId)> = BTreeMap::new();
         for agent_ix in agent_ixs {
-            let id = self.agents.slots[agent_ix].id.clone();
+            let id = self.accounting.agents.slots[agent_ix].id.clone();
             for reason in self.explain_agent(view, agent_ix, now) {
                 let (count, lowest_id) = groups.entry(reason).or_insert_with(|| (0, id.clone()));
                 *count += 1;
@@ -319,29 +342,29 @@ impl Allocator {
     ) -> Vec<(Option<Role>, Reason)> {
         let mut reasons = self.holdings(view, agent_ix);
         for role in view.roles.iter().filter(|role| view.wants(role)) {
-            let Some(client) = self.clients.by_names(&view.id, role) else { continue };
-            for holder in self.holders_before(client, agent_ix) {
+            let Some(client) = self.accounting.clients.by_names(&view.id, role) else { continue };
+            for holder in holders_before(self.accounting, self.claims, self.offers, client, agent_ix) {
                 reasons.push((Some(role.clone()), Reason::OfferedToOther { framework: holder.to_string() }));
             }
         }
 
         // Update the agent as a plan does when it visits the agent.
-        let interval = self.agents.interval;
-        let agent = &mut self.agents.slots[agent_ix];
+        let interval = self.accounting.agents.interval;
+        let agent = &mut self.accounting.agents.slots[agent_ix];
         agent.begin_interval(interval);
-        agent.learn_renewals(&self.clients);
-        let free_resources = agent.free(&mut self.kinds, &self.config.min_allocatable);
+        agent.learn_renewals(&self.accounting.clients);
+        let free_resources = agent.free(&mut self.accounting.kinds, &self.accounting.config.min_allocatable);
 
         if !agent.is_active() {
             reasons.push((None, Reason::AgentInactive));
-        } else if !agent.is_whitelisted(self.whitelist.as_ref()) {
+        } else if !agent.is_whitelisted(self.accounting.whitelist.as_ref()) {
             reasons.push((None, Reason::NotWhitelisted));
-        } else if self.agents.delayed.contains_key(&agent_ix) {
+        } else if self.accounting.agents.delayed.contains_key(&agent_ix) {
             reasons.push((None, Reason::JustArrived));
         } else if free_resources.resources.is_empty() {
             reasons.push((None, Reason::NothingFree));
         } else {
-            let free_resources = self.without_holds(agent_ix, free_resources);
+            let free_resources = self.accounting.without_set_aside(agent_ix, free_resources);
             for role in &view.roles {
                 reasons.push((
                     Some(role.clone()),
@@ -353,17 +376,17 @@ impl Allocator {
     }
 
     fn holdings(&self, view: &FrameworkView, agent_ix: AgentIx) -> Vec<(Option<Role>, Reason)> {
-        let holders = &self.agents.slots[agent_ix].holders;
+        let holders = &self.accounting.agents.slots[agent_ix].holders;
         let mut reasons = Vec::new();
         for role in &view.roles {
-            if let Some(client) = self.clients.by_names(&view.id, role)
+            if let Some(client) = self.accounting.clients.by_names(&view.id, role)
                 && let Some(holder) = holders.iter().find(|holder| holder.client == client)
             {
                 reasons.push((Some(role.clone()), Reason::Holds { resources: holder.held.to_string() }));
             }
-            let client = self.clients.by_names(&view.id, role);
-            let mut own = self.holds.all().filter(|(key, _)| Some(key.client) == client);
-            if own.any(|(_, hold)| hold.places.contains(&self.agents.slots[agent_ix].id)) {
+            let client = self.accounting.clients.by_names(&view.id, role);
+            let mut own = self.claims.held().filter(|claim| Some(claim.key.client) == client);
+            if own.any(|claim| claim.places().contains(&self.accounting.agents.slots[agent_ix].id)) {
                 reasons.push((Some(role.clone()), Reason::Gathering));
             }
         }
@@ -381,13 +404,13 @@ impl Allocator {
         if !view.wants(role) {
             return Reason::Suppressed;
         }
-        let Some(client) = self.clients.by_names(&view.id, role) else {
+        let Some(client) = self.accounting.clients.by_names(&view.id, role) else {
             return Reason::FrameworkUnknown;
         };
 
-        let next_tick = self.config.tick(self.config.round(now) + 1);
+        let next_tick = self.accounting.config.tick(self.accounting.config.round(now) + 1);
         match self.refusal(client, agent_ix, free_resources, now) {
-            None if self.gangs.clients.has(client.0) => Reason::AwaitsGang,
+            None if self.gangs.clients().has(client.0) => Reason::AwaitsGang,
             None => self.explain_order(client, agent_ix, free_resources, now, next_tick),
             Some(Refusal::Constraint) => self.explain_constraint(view, role),
             Some(refusal) => match self.hold_in_the_way(client, agent_ix, refusal) {
@@ -405,7 +428,7 @@ impl Allocator {
         free_resources: &FreeResources,
         now: Millis,
     ) -> Option<Refusal> {
-        let eligibility = self.eligibility(agent_ix, now);
+        let eligibility = self.accounting.eligibility(agent_ix, now);
         let first = eligibility.in_any_stage(client, free_resources).err()?.refusal;
         if matches!(first, Refusal::Refused { .. } | Refusal::JustDeclined) {
             return Some(first);
@@ -416,30 +439,32 @@ impl Allocator {
         }
 
         // The headroom includes the role's own guarantee, and also cuts offers that are too small anyway.
-        let entry = self.clients.get(client);
-        let own = self.clients.view_of(client).and_then(|view| view.min_allocatable.get(&entry.role));
+        let entry = self.accounting.clients.get(client);
+        let own =
+            self.accounting.clients.view_of(client).and_then(|view| view.min_allocatable.get(&entry.role));
         let is_enough =
-            is_allocatable(&free_resources.resources, own.unwrap_or(&self.config.min_allocatable));
-        let others_lack = self.quotas.unmet().any(|(quota, _)| Some(quota) != entry.quota);
+            is_allocatable(&free_resources.resources, own.unwrap_or(&self.accounting.config.min_allocatable));
+        let others_lack = self.accounting.quotas.unmet().any(|(quota, _)| Some(quota) != entry.quota);
         Some(if is_enough && others_lack { Refusal::Headroom } else { Refusal::TooSmall })
     }
 
     /// Returns the other framework whose hold contributes to a refusal.
     fn hold_in_the_way(&self, client: ClientIx, agent_ix: AgentIx, refusal: Refusal) -> Option<FrameworkId> {
-        let agent = &self.agents.slots[agent_ix].id;
-        let mut others = self.holds.all().filter(|(key, _)| key.client != client);
-        let (key, _) = match refusal {
-            Refusal::OverLimit => others.find(|(key, _)| self.team_of(key.client) == self.team_of(client))?,
+        let agent = &self.accounting.agents.slots[agent_ix].id;
+        let team = self.accounting.clients.get(client).role.top_level();
+        let mut others = self.claims.held().filter(|claim| claim.key.client != client);
+        let other = match refusal {
+            Refusal::OverLimit => others.find(|claim| claim.team() == team)?,
             Refusal::NothingForRole | Refusal::TooSmall => {
-                others.find(|(_, hold)| hold.places.contains(agent))?
+                others.find(|claim| claim.places().contains(agent))?
             }
             _ => return None,
         };
-        Some(self.names_of(key.client).0)
+        Some(other.framework.clone())
     }
 
     fn explain_constraint(&self, view: &FrameworkView, role: &Role) -> Reason {
-        let mut patterns = self.patterns.borrow_mut();
+        let mut patterns = self.accounting.patterns.borrow_mut();
         let constraints = view.constraints.get(role);
         match constraints.and_then(|constraints| constraints.unusable_pattern(&mut patterns)) {
             Some(pattern) => Reason::UnusablePattern { pattern: pattern.as_str().to_owned() },
@@ -458,14 +483,14 @@ impl Allocator {
     ) -> Reason {
         let first = self.first_in_order(agent_ix, free_resources, now).filter(|first| *first != client);
         if let Some(other) = first {
-            let framework = self.clients.get(other).framework;
-            let role = &self.clients.get(other).role;
-            let framework = self.clients.frameworks[framework].id.to_string();
+            let framework = self.accounting.clients.get(other).framework;
+            let role = &self.accounting.clients.get(other).role;
+            let framework = self.accounting.clients.frameworks[framework].id.to_string();
             return Reason::Behind { framework, role: role.to_string() };
         }
 
-        let ready = self.rate_limit.ready_at(now);
-        if self.agents.waiting.has(agent_ix.0) && !self.agents.dirty.has(agent_ix.0) {
+        let ready = self.accounting.rate_limit.ready_at(now);
+        if self.accounting.agents.waiting.has(agent_ix.0) && !self.accounting.agents.dirty.has(agent_ix.0) {
             Reason::WaitsForTick { until_ms: next_tick.0 }
         } else if ready > now {
             Reason::Paced { until_ms: ready.0 }
@@ -481,34 +506,39 @@ impl Allocator {
         free_resources: &FreeResources,
         now: Millis,
     ) -> Option<ClientIx> {
-        let seed = mix(self.config.seed ^ mix(self.sequence));
-        let cycle = AllocationCycle::for_explanation(now, seed, self.guaranteed_roles());
+        let mut cycle = AllocationCycle::new(now, 0, self.accounting.seed());
+        cycle.guaranteed = guaranteed_roles(self.accounting);
         let remainder = AgentRemainder {
             agent_ix,
             free_resources: free_resources.clone(),
             is_untouched: false,
             given: Vec::new(),
         };
-        let mut preferred = self.preferred(agent_ix).unwrap_or_else(|| self.clients.wanting.clone());
-        preferred.subtract(&self.gangs.clients);
+        let mut preferred =
+            self.accounting.preferred(agent_ix).unwrap_or_else(|| self.accounting.clients.wanting.clone());
+        preferred.subtract(self.gangs.clients());
 
         // Follow the stages of a plan: unmet guarantees, then all roles, then deferred clients.
-        if let Some((client, _)) = self.pick_guaranteed(&remainder, Some(&preferred), &cycle) {
+        if let Some((client, _)) =
+            pick_guaranteed(self.accounting, &remainder, Some(&preferred), self.gangs.clients(), &cycle)
+        {
             return Some(client);
         }
 
-        let eligibility = self.eligibility(agent_ix, now);
-        let ranking = self.ranking_of(agent_ix, cycle.seed);
-        let first = self.tree.first(self.tree.root(), &ranking, &mut |client: ClientIx| {
-            let is_eligible =
-                preferred.has(client.0) && eligibility.offerable_to(client, free_resources).is_ok();
-            if is_eligible { Some(client) } else { None }
-        });
+        let eligibility = self.accounting.eligibility(agent_ix, now);
+        let ranking = self.accounting.ranking_of(agent_ix, cycle.seed);
+        let first =
+            self.accounting.tree.first(self.accounting.tree.root(), &ranking, &mut |client: ClientIx| {
+                let is_eligible =
+                    preferred.has(client.0) && eligibility.offerable_to(client, free_resources).is_ok();
+                if is_eligible { Some(client) } else { None }
+            });
         if first.is_some() {
             return first;
         }
 
-        self.deferred(agent_ix)
+        self.accounting
+            .deferred(agent_ix)
             .into_iter()
             .find(|client| eligibility.in_any_stage(*client, free_resources).is_ok())
     }

@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use mesarch_types::{Millis, RefuseFilter, Resources};
+use mesarch_types::{Millis, Resources};
 
 use crate::{
-    agent::{Agent, Declined},
-    allocator::Allocator,
+    agent::{Agent, Declined, Filter},
     client::Clients,
     index::{AgentIx, ClientIx},
 };
@@ -14,15 +13,6 @@ use crate::{
 /// Maximum number of filters of one client on one agent. At the limit, the filter that expires first is
 /// removed.
 const FILTERS_PER_PAIR_MAX: usize = 8;
-
-/// An offer filter of a client for an agent.
-#[derive(Clone, Debug)]
-pub(crate) struct Filter {
-    pub(crate) client: ClientIx,
-    /// The client's generation when it set the filter.
-    pub(crate) generation: u32,
-    pub(crate) refusal: RefuseFilter,
-}
 
 impl Filter {
     /// Returns true if this filter blocks all resources of `other` for at least as long.
@@ -34,7 +24,7 @@ impl Filter {
 /// Index of all filters by expiry time, with their number.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Filters {
-    ends: BTreeSet<(Millis, AgentIx, ClientIx)>,
+    pub(crate) ends: BTreeSet<(Millis, AgentIx, ClientIx)>,
     pub(crate) count: usize,
     pub(crate) evicted: u64,
 }
@@ -45,7 +35,7 @@ impl Filters {
     }
 
     /// Adds a filter, unless the client already has one that covers the same resources for at least as long.
-    fn insert(&mut self, agent_ix: AgentIx, agent: &mut Agent, new: Filter) {
+    pub(crate) fn insert(&mut self, agent_ix: AgentIx, agent: &mut Agent, new: Filter) {
         // Remove the filters of earlier generations, and those that the new filter makes redundant.
         self.retain(agent_ix, agent, new.client, |old| old.generation == new.generation && !new.covers(old));
 
@@ -67,7 +57,7 @@ impl Filters {
     }
 
     /// Removes the filters of `client` for which `keep` returns false.
-    fn retain(
+    pub(crate) fn retain(
         &mut self,
         agent_ix: AgentIx,
         agent: &mut Agent,
@@ -167,54 +157,5 @@ impl Agent {
             self.blocked.clear(client.0);
         }
         self.declined.retain(|declined| !declined.resources.is_empty());
-    }
-}
-
-impl Allocator {
-    pub(crate) fn add_filter(&mut self, client: ClientIx, agent_ix: AgentIx, refusal: RefuseFilter) {
-        // Handle earlier renewals first. Otherwise the next plan would clear the client's new blocked state.
-        self.revisit_for_renewed();
-
-        let generation = self.clients.get(client).generation;
-        let agent = &mut self.agents.slots[agent_ix];
-        agent.learn_renewals(&self.clients);
-        let free = agent.free(&mut self.kinds, &self.config.min_allocatable).resources;
-        if !free.is_empty() && refusal.refused.contains(&free) {
-            // The client can be blocked here at low cost. A new leader that loads a million filters then need
-            // not evaluate them in its first plan.
-            agent.check_blocked(&free);
-            agent.block([client], &free);
-        }
-
-        self.filters.insert(agent_ix, agent, Filter { client, generation, refusal });
-        while self.filters.count > self.config.filters_max {
-            let Some((until, agent, client)) = self.filters.ends.first().copied() else {
-                return;
-            };
-            self.filters.evicted += 1;
-            self.end_filters(until, agent, client);
-        }
-    }
-
-    /// Removes the filters that have expired by `now`. The next plan visits their agents.
-    pub(crate) fn end_old_filters(&mut self, now: Millis) {
-        while let Some((until, agent, client)) = self.filters.ends.first().copied()
-            && until <= now
-        {
-            self.end_filters(until, agent, client);
-        }
-    }
-
-    fn end_filters(&mut self, until: Millis, agent_ix: AgentIx, client: ClientIx) {
-        let agent = &mut self.agents.slots[agent_ix];
-        self.filters.retain(agent_ix, agent, client, |filter| filter.refusal.until != until);
-        agent.blocked.clear(client.0);
-
-        if self.agents.may_have_free.has(agent_ix.0)
-            && agent.is_active()
-            && self.clients.wanting.has(client.0)
-        {
-            self.agents.dirty.set(agent_ix.0);
-        }
     }
 }

@@ -4,9 +4,23 @@
 //! with each change of the replicated state, and can rebuild it from the state at any time.
 //! [`Allocator::plan`] returns the offers to propose. A *client* is one framework in one of its roles.
 //!
-//! Start reading at `allocator.rs` for the API, then `allocation_cycle.rs` for the two stages, `selection.rs`
-//! and `eligibility.rs` for the decision, `role_tree.rs` for the order and `quota.rs` for quota accounting.
-//! [`scenario`] runs what-if scenarios from files.
+//! Start reading at `allocator.rs` for the API, then `plan.rs` for the order of the stages. [`scenario`] runs
+//! what-if scenarios from files.
+//!
+//! # Layers
+//!
+//! [`Allocator`] owns the accounting and three records. A stage takes the parts that it needs as arguments.
+//! No module imports from a layer above its own.
+//!
+//! | layer | files |
+//! |---|---|
+//! | the API | `allocator.rs` |
+//! | whole decisions | `plan.rs`, `holds/review.rs`, `offer_expiry.rs`, `explain.rs`, `queue.rs` |
+//! | their stages | the rest of `holds/`, `gang_search.rs`, `agent_stages.rs` |
+//! | one offer: who gets it, and how it counts | `selection.rs`, `allocation_cycle.rs` |
+//! | records of who waits, and of offers | `claims.rs`, `gangs.rs`, `outstanding_offers.rs` |
+//! | the accounting | `accounting.rs` |
+//! | its parts | `agent.rs`, `client.rs`, `role_tree.rs`, `quota.rs`, `filter.rs`, `eligibility.rs` |
 //!
 //! # Contract
 //!
@@ -27,7 +41,7 @@
 //! # One plan
 //!
 //! A plan first serves the owed slots of services, the holds and the gangs (see `holds.rs`). Two stages then
-//! offer the rest.
+//! offer the rest (see `agent_stages.rs`).
 //!
 //! The order of the agents depends only on the number of the tick and on their ids. If any quota guarantee is
 //! unmet, the first stage offers what the guarantees lack, on all agents. The second stage offers the
@@ -60,12 +74,13 @@
 //! - **There is no random shuffle.** Equal inputs give equal offers on every leader. The order of the agents
 //!   changes with every tick, by a function of their ids.
 //! - **Freed and declined resources are offered immediately**, the latter to other frameworks (see
-//!   `idle.rs`). Mesos waits for the next tick. With as many idle frameworks as ticks in their offer filters,
-//!   each tick then goes to one of them, and a framework that runs tasks gets nothing. Resources that were
-//!   withheld because of quota are considered again at the first tick after a change that may release them.
+//!   `accounting/idle.rs`). Mesos waits for the next tick. With as many idle frameworks as ticks in their
+//!   offer filters, each tick then goes to one of them, and a framework that runs tasks gets nothing.
+//!   Resources that were withheld because of quota are considered again at the first tick after a change that
+//!   may release them.
 //! - **An unanswered offer expires only if another framework could get its resources**, and its holder then
-//!   comes last (see `offer_expiry.rs` and `responsiveness.rs`). Mesos has no timeout by default. With one,
-//!   it gives the resources back to the silent framework, whose share is the lowest.
+//!   comes last (see `offer_expiry.rs` and `accounting/responsiveness.rs`). Mesos has no timeout by
+//!   default. With one, it gives the resources back to the silent framework, whose share is the lowest.
 //! - **Room is gathered for a framework that waits because of its size** (see `holds.rs`). In Mesos, small
 //!   tasks can starve it.
 //! - **A gang is offered room for all its tasks or nothing** (see `gangs.rs`). Mesos has no gangs.
@@ -81,48 +96,49 @@
 
 #![deny(clippy::float_arithmetic)]
 
+mod accounting;
 mod agent;
+mod agent_stages;
 mod allocation_cycle;
 mod allocator;
-mod arrivals;
 mod bit_set;
-mod borrowers;
+mod claims;
 mod client;
 mod config;
 mod eligibility;
 mod explain;
 mod filter;
+mod gang_search;
 mod gangs;
 mod guarantees;
 mod hash;
 mod holds;
-mod idle;
 mod index;
 mod inverse_offers;
-mod ledger;
 mod offer_expiry;
+mod outstanding_offers;
+mod plan;
 mod policy;
-mod queries;
+mod queue;
 mod quota;
 mod resource_kinds;
-mod responsiveness;
 mod role_tree;
+mod room;
 pub mod scenario;
 mod selection;
-mod settings;
 mod share;
 mod sorted_set;
 pub mod synthetic_cluster;
 
 pub use allocation_cycle::PlannedOffer;
-pub use allocator::{Allocator, RecoveryCause, Stats};
+pub use allocator::{Allocator, RecoveryCause, Stats, offers::IssuedOffer, waits::Waiter};
 pub use config::Config;
 pub use explain::{Reason, Why};
 pub use guarantees::allowed_by_guarantees;
-pub use holds::{Occupant, QueuedClient, Waiter, Workload, smallest_offer};
+pub use holds::forecast::{Occupant, Workload};
 pub use inverse_offers::InversePlan;
-pub use offer_expiry::IssuedOffer;
 pub use policy::{
     OPERATIONS_PER_SECOND_MAX, Policy, Script, ScriptCost, ScriptError, ScriptReport, UnknownPolicy,
 };
+pub use queue::{QueuedClient, smallest_offer};
 pub use share::Share;

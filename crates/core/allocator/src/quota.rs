@@ -10,10 +10,10 @@ use mesarch_types::{Quantities, Quota, Resource, Resources, Role, Scalar};
 use smallvec::SmallVec;
 
 use crate::{
-    agent::Agent,
-    allocator::Allocator,
+    agent::{Agent, Agents, Whitelist},
     bit_set::BitSet,
-    index::{AgentIx, ClientIx, Index, QuotaIx, Slab},
+    client::Clients,
+    index::{ClientIx, Index, QuotaIx, Slab},
     resource_kinds::{Amount, ResourceKinds},
 };
 
@@ -276,7 +276,7 @@ impl Quotas {
     }
 
     /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent that may be offered.
-    fn count_free(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
+    pub(crate) fn count_free(&mut self, kinds: &mut ResourceKinds, agent: &Agent, sign: i64) {
         for (kind, amount) in kinds.amounts_of(agent.total(), counts) {
             add(&mut self.free, kind, amount.wrapping_mul(sign));
         }
@@ -320,6 +320,114 @@ impl Quotas {
         let count = quota.consumed.len().max(quota.kept.len());
         Some(kinds.quantities(&(0..count).map(|kind| quota.charged(kind)).collect::<Vec<_>>()))
     }
+
+    /// Replaces the amounts that the slots of a role keep, and those that they hold without a charge.
+    pub(crate) fn adjust(
+        &mut self,
+        kinds: &mut ResourceKinds,
+        role: &Role,
+        kept: &Quantities,
+        uncounted: &Quantities,
+    ) {
+        let Some(quota) = self.of_role(role) else { return };
+
+        self.leave_out_uncounted(quota, -1);
+        self.slots[quota].uncounted = numbered_amounts(kinds, uncounted);
+        self.leave_out_uncounted(quota, 1);
+
+        self.slots[quota].kept.clear();
+        for (kind, amount) in numbered_amounts(kinds, kept) {
+            self.keep(quota, kind, amount);
+        }
+        self.loosened = true;
+    }
+
+    /// Replaces the quota of a role. Returns false if the quota is the same as before.
+    pub(crate) fn replace(&mut self, kinds: &mut ResourceKinds, quota: Quota) -> bool {
+        let role = quota.role().clone();
+        let old = self.by_role.get(&role);
+        let is_unchanged = match old {
+            Some(old) => self.get(old).quota == quota,
+            None => quota.is_none(),
+        };
+        if is_unchanged {
+            return false;
+        }
+
+        if let Some(old) = old {
+            self.slots.remove(old);
+            self.unmet.clear(old.0);
+            self.by_role.remove(&role);
+        }
+
+        if !quota.is_none() {
+            let guarantees = numbered_amounts(kinds, quota.guarantees());
+            let limits = numbered_amounts(kinds, quota.limits());
+            let entry = RoleQuota {
+                quota,
+                guarantees,
+                limits,
+                consumed: Vec::new(),
+                kept: Vec::new(),
+                uncounted: Vec::new(),
+                clients: BitSet::default(),
+            };
+            let quota_ix = self.slots.insert(entry);
+            self.by_role.insert(role, quota_ix);
+        }
+        true
+    }
+
+    /// Assigns the quotas to the clients in the subtrees of their roles.
+    pub(crate) fn assign(&mut self, clients: &mut Clients) {
+        let all: Vec<ClientIx> = clients.all().collect();
+        for client in all {
+            let quota = self.of_role(&clients.get(client).role);
+            clients.get_mut(client).quota = quota;
+            if let Some(quota) = quota {
+                self.add_client(quota, client);
+            }
+        }
+    }
+
+    /// Counts the free resources and the consumption of all roles again. Changes of quota and of the
+    /// whitelist are rare, so there is no accounting for roles without quota.
+    pub(crate) fn recount(
+        &mut self,
+        kinds: &mut ResourceKinds,
+        agents: &Agents,
+        clients: &Clients,
+        whitelist: Option<&Whitelist>,
+    ) {
+        // Start as if the cluster were empty: every guarantee lacks its full amount.
+        self.free.clear();
+        self.required.clear();
+        for (quota_ix, quota) in self.slots.iter_mut() {
+            quota.consumed.clear();
+            self.unmet.put(quota_ix.0, quota.lacks());
+        }
+        for (_, quota) in self.slots.iter() {
+            for (kind, amount) in &quota.guarantees {
+                add(&mut self.required, *kind, *amount);
+            }
+        }
+        self.guaranteed_kinds = self.spare().iter().map(|(kind, _)| *kind).collect();
+
+        for (_, agent) in agents.slots.iter() {
+            self.book_reservations(kinds, agent.total(), 1);
+            if agent.is_offerable(whitelist) {
+                self.count_free(kinds, agent, 1);
+            }
+            // Book only the consumption: `count_free` has already left out the held resources.
+            for holder in &agent.holders {
+                self.book(kinds, clients.get(holder.client).quota, &holder.held, 1, false);
+            }
+        }
+        for quota in self.all().collect::<Vec<_>>() {
+            self.leave_out_uncounted(quota, 1);
+        }
+        self.loosened = true;
+    }
 }
 
 impl QuotaBounds {
@@ -349,127 +457,5 @@ impl QuotaBounds {
     fn bound_of(&self, kinds: &ResourceKinds, name: &str) -> Option<i64> {
         let bounds = self.limit.iter().chain(&self.headroom).filter(|(kind, _)| &**kinds.name(*kind) == name);
         bounds.map(|(_, amount)| *amount).min()
-    }
-}
-
-impl Allocator {
-    /// Adds (`sign` 1) or subtracts (−1) the free resources of an agent, unless it must not be offered.
-    /// Guarantees can only be met from agents that may be offered.
-    pub(crate) fn count_free(&mut self, agent_ix: AgentIx, sign: i64) {
-        if !self.quotas.is_empty() && self.is_offerable(agent_ix) {
-            self.quotas.count_free(&mut self.kinds, &self.agents.slots[agent_ix], sign);
-        }
-    }
-
-    pub(crate) fn replace_adjustment(&mut self, role: &Role, kept: &Quantities, uncounted: &Quantities) {
-        let Some(quota) = self.quotas.of_role(role) else { return };
-
-        self.quotas.leave_out_uncounted(quota, -1);
-        self.quotas.slots[quota].uncounted = numbered_amounts(&mut self.kinds, uncounted);
-        self.quotas.leave_out_uncounted(quota, 1);
-
-        self.quotas.slots[quota].kept.clear();
-        for (kind, amount) in numbered_amounts(&mut self.kinds, kept) {
-            self.quotas.keep(quota, kind, amount);
-        }
-        self.quotas.loosened = true;
-    }
-
-    /// Replaces the quotas of some roles. An empty quota removes the quota of its role. All clients and
-    /// agents are visited once, however many quotas change.
-    pub(crate) fn replace_quotas(&mut self, quotas: impl IntoIterator<Item = Quota>) {
-        let mut changed = false;
-        for quota in quotas {
-            changed |= self.replace_quota(quota);
-        }
-
-        if changed {
-            self.assign_quotas();
-            self.recount_quotas();
-        }
-    }
-
-    /// Replaces the quota of a role. Returns false if the quota is the same as before.
-    fn replace_quota(&mut self, quota: Quota) -> bool {
-        let role = quota.role().clone();
-        let old = self.quotas.by_role.get(&role);
-        let is_unchanged = match old {
-            Some(old) => self.quotas.get(old).quota == quota,
-            None => quota.is_none(),
-        };
-        if is_unchanged {
-            return false;
-        }
-
-        if let Some(old) = old {
-            self.quotas.slots.remove(old);
-            self.quotas.unmet.clear(old.0);
-            self.quotas.by_role.remove(&role);
-        }
-
-        if !quota.is_none() {
-            let guarantees = numbered_amounts(&mut self.kinds, quota.guarantees());
-            let limits = numbered_amounts(&mut self.kinds, quota.limits());
-            let entry = RoleQuota {
-                quota,
-                guarantees,
-                limits,
-                consumed: Vec::new(),
-                kept: Vec::new(),
-                uncounted: Vec::new(),
-                clients: BitSet::default(),
-            };
-            let quota_ix = self.quotas.slots.insert(entry);
-            self.quotas.by_role.insert(role, quota_ix);
-        }
-        true
-    }
-
-    /// Assigns the quotas to the clients in the subtrees of their roles.
-    fn assign_quotas(&mut self) {
-        let clients: Vec<ClientIx> = self.clients.all().collect();
-        for client in clients {
-            let quota = self.quotas.of_role(&self.clients.get(client).role);
-            self.clients.get_mut(client).quota = quota;
-            if let Some(quota) = quota {
-                self.quotas.add_client(quota, client);
-            }
-        }
-    }
-
-    /// Counts the free resources and the consumption of all roles again. Changes of quota and of the
-    /// whitelist are rare, so there is no accounting for roles without quota.
-    pub(crate) fn recount_quotas(&mut self) {
-        let quotas = &mut self.quotas;
-        let kinds = &mut self.kinds;
-
-        // Start as if the cluster were empty: every guarantee lacks its full amount.
-        quotas.free.clear();
-        quotas.required.clear();
-        for (quota_ix, quota) in quotas.slots.iter_mut() {
-            quota.consumed.clear();
-            quotas.unmet.put(quota_ix.0, quota.lacks());
-        }
-        for (_, quota) in quotas.slots.iter() {
-            for (kind, amount) in &quota.guarantees {
-                add(&mut quotas.required, *kind, *amount);
-            }
-        }
-        quotas.guaranteed_kinds = quotas.spare().iter().map(|(kind, _)| *kind).collect();
-
-        for (_, agent) in self.agents.slots.iter() {
-            quotas.book_reservations(kinds, agent.total(), 1);
-            if agent.is_offerable(self.whitelist.as_ref()) {
-                quotas.count_free(kinds, agent, 1);
-            }
-            // Book only the consumption: `count_free` has already left out the held resources.
-            for holder in &agent.holders {
-                quotas.book(kinds, self.clients.get(holder.client).quota, &holder.held, 1, false);
-            }
-        }
-        for quota in quotas.all().collect::<Vec<_>>() {
-            quotas.leave_out_uncounted(quota, 1);
-        }
-        quotas.loosened = true;
     }
 }

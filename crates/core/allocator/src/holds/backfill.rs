@@ -5,168 +5,184 @@
 //!
 //! The stages that go from agent to agent see all holds. They know nothing of the quota that a rollout owns,
 //! and may offer the rest of a quota on one agent before they reach the only agent of a service. This stage
-//! therefore plans its own offers, each of one agent or for one gang. It leaves an agent alone if a client
-//! that is earlier in the order wants what the holds have left there. But a service takes an agent that a
-//! hold which it passes would otherwise get in this plan.
+//! therefore has its own offers, each of one agent or for one gang. It leaves an agent alone if a client that
+//! is earlier in the order wants what the holds have left there. But a service takes an agent that a hold
+//! which it passes would otherwise get in this plan.
 
 use mesarch_fault_injection::{Fault, on};
-use mesarch_types::{Demand, DemandKind, Millis, Resources};
+use mesarch_types::{DemandKind, Millis, Resources};
 
-use super::{ClaimKey, fits_on, usable};
-use crate::{allocation_cycle::AllocationCycle, allocator::Allocator, index::AgentIx};
+use super::{
+    booking::{book_all, unbook_all},
+    fit::{agents_to_try, fits_now, named_agents, offer_for_demand, quota_of_claim, room_for_task},
+};
+use crate::{
+    accounting::Accounting,
+    bit_set::BitSet,
+    claims::{Claim, ClaimKey, Claims},
+    index::AgentIx,
+    room::{fits_on, usable},
+    selection::is_wanted_earlier,
+};
 
 /// Maximum number of claims that try to pass holds in one stage. The first ones in the order do.
 const PASSES_MAX: usize = 64;
 
 /// The attempt of one claim.
-struct Pass {
-    key: ClaimKey,
+#[derive(Debug)]
+pub(crate) struct Pass {
+    pub(crate) key: ClaimKey,
     /// The holds that still count for it, in order.
-    binding: Vec<ClaimKey>,
+    pub(crate) binding: Vec<ClaimKey>,
     /// The agents that it may get.
+    pub(crate) agents: Vec<AgentIx>,
+}
+
+/// A claim for which a hold or a limit may be the only obstacle.
+struct Contender<'a> {
+    claim: &'a Claim,
+    /// The agents that have room for a task without the holds.
     agents: Vec<AgentIx>,
 }
 
-/// Returns true for new work that may get more than the later stages would offer it.
-pub(super) fn may_pass(demand: &Demand) -> bool {
-    demand.kind == DemandKind::Service || (demand.kind == DemandKind::Job && demand.duration.is_some())
+/// Decides which claims of one kind pass which holds, in order. No hold of new work may be booked. No claim
+/// yields an agent to the clients in `gangs`.
+pub(crate) fn passes(
+    accounting: &mut Accounting,
+    claims: &Claims,
+    gangs: &BitSet,
+    kind: DemandKind,
+) -> Vec<Pass> {
+    let keys = claims.holds_in_order(Claim::is_new_work);
+    let holds: Vec<&Claim> = keys.iter().map(|key| &claims[key]).collect();
+    let mut contenders = contenders(accounting, claims, kind, &holds);
+    if contenders.is_empty() {
+        return Vec::new();
+    }
+
+    // The order and the wishes of other clients are those beside all holds.
+    let bookings = book_all(accounting, claims, &keys);
+    contenders.sort_by(|left, right| {
+        let by_hold = left.claim.hold.is_none().cmp(&right.claim.hold.is_none());
+        by_hold.then_with(|| accounting.compare_clients(left.claim.key.client, right.claim.key.client))
+    });
+
+    let mut passes = Vec::new();
+    for contender in contenders {
+        if passes.len() == PASSES_MAX {
+            break;
+        }
+        passes.extend(pass_of(accounting, contender, &holds, gangs));
+    }
+
+    unbook_all(accounting, bookings);
+    passes
 }
 
-impl Allocator {
-    /// Plans the offers for the claims of one kind that pass holds. No hold of new work may be booked.
-    pub(super) fn pass_holds(&mut self, kind: DemandKind, cycle: &mut AllocationCycle) {
-        let holds = self.new_work_in_order();
-        let claims = self.claims_that_may_pass(kind, &holds);
-        if claims.is_empty() {
-            return;
+fn contenders<'a>(
+    accounting: &Accounting,
+    claims: &'a Claims,
+    kind: DemandKind,
+    holds: &[&Claim],
+) -> Vec<Contender<'a>> {
+    let latest_start = holds.iter().map(|hold| hold.expected_start).max();
+    let mut contenders = Vec::new();
+    for claim in claims.passing().filter(|claim| claim.key.id.kind == kind) {
+        let may_gain = match kind {
+            DemandKind::Job => latest_start.is_some_and(|start| ends_by(claim, accounting.now, start)),
+            _ => !holds.is_empty() || !accounting.quotas.is_empty(),
+        };
+        if !may_gain || claim.open_tasks() == 0 {
+            continue;
         }
 
-        let bookings = self.book_all(&holds);
-        let passes = self.passes(claims, &holds);
-        self.unbook_all(bookings);
-
-        for pass in passes {
-            if cycle.plans.len() < cycle.offers_max && self.holds.claims[&pass.key].open_tasks() > 0 {
-                let bookings = self.book_all(&pass.binding);
-                self.offer_past_holds(&pass, cycle);
-                self.unbook_all(bookings);
-            }
-        }
-    }
-
-    /// Finds the claims for which a hold or a limit may be the only obstacle, each with the agents that have
-    /// room for a task without the holds.
-    fn claims_that_may_pass(&self, kind: DemandKind, holds: &[ClaimKey]) -> Vec<(ClaimKey, Vec<AgentIx>)> {
-        let latest_start = holds.iter().map(|hold| self.holds.claims[hold].expected_start).max();
-        let mut claims = Vec::new();
-        for key in self.holds.passing.iter().filter(|key| key.id.kind == kind) {
-            let claim = &self.holds.claims[key];
-            let may_gain = match kind {
-                DemandKind::Job => latest_start.is_some_and(|start| self.ends_by(key, start)),
-                _ => !holds.is_empty() || !self.quotas.is_empty(),
-            };
-            if !may_gain || claim.open_tasks() == 0 {
-                continue;
-            }
-
-            let role = &self.clients.get(key.client).role;
-            let mut agents =
-                if claim.demand.is_gang() { self.named_agents(key) } else { self.agents_to_try(key) };
-            agents.retain(|agent_ix| {
-                let agent = &self.agents.slots[*agent_ix];
-                fits_on(&claim.demand, agent.total(), &usable(&agent.free_resources(), role))
-            });
-            if !agents.is_empty() {
-                claims.push((key.clone(), agents));
-            }
-        }
-        claims
-    }
-
-    /// Decides what each claim passes. All holds must be booked.
-    fn passes(&mut self, mut claims: Vec<(ClaimKey, Vec<AgentIx>)>, holds: &[ClaimKey]) -> Vec<Pass> {
-        let has_no_hold = |key: &ClaimKey| !self.holds.held.contains(key);
-        claims.sort_by(|(left, _), (right, _)| {
-            has_no_hold(left)
-                .cmp(&has_no_hold(right))
-                .then_with(|| self.compare_clients(left.client, right.client))
+        let mut agents = if claim.demand.is_gang() {
+            named_agents(accounting, claim)
+        } else {
+            agents_to_try(accounting, claim)
+        };
+        agents.retain(|agent_ix| {
+            let agent = &accounting.agents.slots[*agent_ix];
+            fits_on(&claim.demand, agent.total(), &usable(&agent.free_resources(), &claim.role))
         });
-
-        let mut passes = Vec::new();
-        for (key, mut agents) in claims {
-            if passes.len() == PASSES_MAX {
-                break;
-            }
-
-            // A hold needs to pass only those before it.
-            let earlier: Vec<_> = holds.iter().take_while(|hold| **hold != key).collect();
-            let binding: Vec<_> =
-                earlier.iter().copied().filter(|hold| !self.passes_hold(&key, hold)).cloned().collect();
-            let competes_for_quota = key.id.kind == DemandKind::Service && !self.quotas.is_empty();
-            if binding.len() == earlier.len() && !competes_for_quota {
-                continue;
-            }
-
-            if !self.holds.held.contains(&key) {
-                let passed: Vec<_> = earlier.into_iter().filter(|hold| !binding.contains(hold)).collect();
-                agents.retain(|agent_ix| {
-                    let left = self.free_for(&self.clients.get(key.client).role, *agent_ix);
-                    let is_for_hold = passed.iter().any(|hold| self.fits_now(hold, *agent_ix, &left));
-                    !self.may_have_changed(*agent_ix)
-                        || (is_for_hold && key.id.kind == DemandKind::Service)
-                        || !self.is_wanted_earlier(key.client, *agent_ix, left, None)
-                });
-            }
-            passes.push(Pass { key, binding, agents });
-        }
-        passes
-    }
-
-    fn fits_now(&self, key: &ClaimKey, agent_ix: AgentIx, room: &Resources) -> bool {
-        let demand = &self.holds.claims[key].demand;
-        let agent = &self.agents.slots[agent_ix];
-        demand.allows(&agent.id) && fits_on(demand, agent.total(), room)
-    }
-
-    /// Returns true if a hold does not exist for a claim.
-    pub(super) fn passes_hold(&self, key: &ClaimKey, hold: &ClaimKey) -> bool {
-        if self.ends_by(key, self.holds.claims[hold].expected_start) {
-            return true;
-        }
-        if key.id.kind != DemandKind::Service || on(Fault::ServicesAwaitHolds) {
-            return false;
-        }
-
-        // A stack orders its own services.
-        let comes_first = self.team_of(key.client) == self.team_of(hold.client)
-            || self.compare_clients(key.client, hold.client).is_lt();
-        key.client == hold.client || (hold.id.kind == DemandKind::Job && comes_first)
-    }
-
-    /// Returns true if a task of the claim that starts now ends by this time.
-    fn ends_by(&self, key: &ClaimKey, time: Millis) -> bool {
-        let Some(duration) = self.holds.claims[key].demand.duration else { return false };
-        !on(Fault::NoBackfill) && (self.now.saturating_add(duration) <= time || on(Fault::BackfillAnyLimit))
-    }
-
-    fn offer_past_holds(&mut self, pass: &Pass, cycle: &mut AllocationCycle) {
-        let client = pass.key.client;
-        if self.holds.claims[&pass.key].demand.is_gang() {
-            self.offer_gang(client, Some(&pass.agents), cycle);
-            return;
-        }
-
-        let bounds = self.quota_of_claim(&pass.key);
-        for &agent_ix in &pass.agents {
-            let Some(task) = self.room_for_task(&pass.key, agent_ix, &Resources::default(), &bounds) else {
-                continue;
-            };
-
-            // A service may have more slots, and the owner of a hold would get all that this offer leaves.
-            let is_service = pass.key.id.kind == DemandKind::Service;
-            let whole = if is_service { self.offer_for_demand(&pass.key, agent_ix) } else { None };
-            self.offer_exactly(client, agent_ix, whole.unwrap_or(task), cycle);
-            return;
+        if !agents.is_empty() {
+            contenders.push(Contender { claim, agents });
         }
     }
+    contenders
+}
+
+/// Decides what one claim passes; `None` if it gains nothing. All `holds` must be booked.
+fn pass_of(
+    accounting: &mut Accounting,
+    contender: Contender<'_>,
+    holds: &[&Claim],
+    gangs: &BitSet,
+) -> Option<Pass> {
+    let Contender { claim, mut agents } = contender;
+    let is_service = claim.key.id.kind == DemandKind::Service;
+
+    // A hold needs to pass only those before it.
+    let earlier = holds.iter().take_while(|hold| hold.key != claim.key);
+    let (passed, binding): (Vec<&Claim>, Vec<&Claim>) =
+        earlier.partition(|hold| passes_hold(accounting, claim, hold));
+    let competes_for_quota = is_service && !accounting.quotas.is_empty();
+    if passed.is_empty() && !competes_for_quota {
+        return None;
+    }
+
+    if claim.hold.is_none() {
+        agents.retain(|agent_ix| {
+            let left = accounting.free_for(&claim.role, *agent_ix);
+            let is_for_hold = passed.iter().any(|hold| fits_now(accounting, &hold.demand, *agent_ix, &left));
+            !accounting.agents.may_have_changed(*agent_ix)
+                || (is_for_hold && is_service)
+                || !is_wanted_earlier(accounting, claim.key.client, *agent_ix, left, None, gangs)
+        });
+    }
+
+    let binding = binding.into_iter().map(|hold| hold.key.clone()).collect();
+    Some(Pass { key: claim.key.clone(), binding, agents })
+}
+
+/// Returns true if a hold does not exist for a claim.
+pub(super) fn passes_hold(accounting: &Accounting, claim: &Claim, hold: &Claim) -> bool {
+    if ends_by(claim, accounting.now, hold.expected_start) {
+        return true;
+    }
+    if claim.key.id.kind != DemandKind::Service || on(Fault::ServicesAwaitHolds) {
+        return false;
+    }
+
+    // A stack orders its own services.
+    let comes_first =
+        claim.team() == hold.team() || accounting.compare_clients(claim.key.client, hold.key.client).is_lt();
+    claim.key.client == hold.key.client || (hold.key.id.kind == DemandKind::Job && comes_first)
+}
+
+/// Returns true if a task of the claim that starts `now` ends by this time.
+fn ends_by(claim: &Claim, now: Millis, time: Millis) -> bool {
+    let Some(duration) = claim.demand.duration else { return false };
+    !on(Fault::NoBackfill) && (now.saturating_add(duration) <= time || on(Fault::BackfillAnyLimit))
+}
+
+/// Returns the offer for the pass of a claim that is no gang's, on the first of its `agents` with room. Only
+/// the binding holds may be booked.
+pub(crate) fn offer_for(
+    accounting: &mut Accounting,
+    claim: &Claim,
+    agents: &[AgentIx],
+) -> Option<(AgentIx, Resources)> {
+    let bounds = quota_of_claim(accounting, claim);
+    for &agent_ix in agents {
+        let Some(task) = room_for_task(accounting, claim, agent_ix, &Resources::default(), &bounds) else {
+            continue;
+        };
+
+        // A service may have more slots, and the owner of a hold would get all that this offer leaves.
+        let is_service = claim.key.id.kind == DemandKind::Service;
+        let whole = if is_service { offer_for_demand(accounting, claim, agent_ix) } else { None };
+        return Some((agent_ix, whole.unwrap_or(task)));
+    }
+    None
 }

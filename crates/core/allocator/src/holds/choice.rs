@@ -2,7 +2,8 @@
 
 use mesarch_types::{AgentId, Millis, Quantities};
 
-use super::{excess, forecast::Start};
+use super::forecast::Start;
+use crate::room::excess;
 
 /// Room for one task on a suitable agent.
 #[derive(Clone, Debug)]

@@ -2,8 +2,10 @@
 
 use mesarch_types::{AgentId, Demand, Millis, Quantities, Resources, Role};
 
-use super::room::{fixed_ports, take_up_to, usable};
-use crate::quota::counts;
+use crate::{
+    quota::counts,
+    room::{fixed_ports, take_up_to, usable},
+};
 
 /// Regular work that holds resources.
 #[derive(Clone, Debug, PartialEq, Eq)]

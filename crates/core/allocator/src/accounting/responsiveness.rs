@@ -16,10 +16,10 @@
 
 use std::cmp::Reverse;
 
-use mesarch_types::{FrameworkId, Millis};
+use mesarch_types::Millis;
 
+use super::Accounting;
 use crate::{
-    allocator::Allocator,
     bit_set::BitSet,
     client::Clients,
     index::{AgentIx, ClientIx, FrameworkIx},
@@ -79,15 +79,7 @@ impl Clients {
     }
 }
 
-impl Allocator {
-    /// Records that a framework has answered an offer that no longer exists: a rescinded one, or one of an
-    /// earlier leader.
-    pub fn mark_responsive(&mut self, framework: &FrameworkId) {
-        if let Some(framework) = self.clients.framework(framework) {
-            self.clients.note_answer(framework);
-        }
-    }
-
+impl Accounting {
     /// Defers the frameworks without a call since the sequence number `offered` on `agents`, up to the time
     /// `until`.
     pub(crate) fn reclaim(&mut self, mut agents: BitSet, offered: u64, until: Millis) {

@@ -2,7 +2,7 @@
 
 use mesarch_types::{Demand, Quantities, Ranges, Resource, Resources, Role, Value, is_allocatable};
 
-pub(super) fn fits(size: &Quantities, resources: &Resources) -> bool {
+pub(crate) fn fits(size: &Quantities, resources: &Resources) -> bool {
     is_allocatable(resources, std::slice::from_ref(size))
 }
 
@@ -12,7 +12,7 @@ pub(crate) fn fits_on(demand: &Demand, total: &Resources, room: &Resources) -> b
 }
 
 /// The fixed ports of a demand that are among these resources.
-pub(super) fn fixed_ports(demand: &Demand, resources: &Resources) -> Resources {
+pub(crate) fn fixed_ports(demand: &Demand, resources: &Resources) -> Resources {
     if demand.ports.is_empty() {
         return Resources::default();
     }

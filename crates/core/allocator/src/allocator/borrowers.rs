@@ -6,7 +6,7 @@
 
 use mesarch_types::{AgentId, AgentView, Millis, Role};
 
-use crate::{allocator::Allocator, index::ClientIx};
+use super::Allocator;
 
 /// Time for which a client that begins to want offers gets no agent with borrowers.
 const SPARING_TIME: Millis = Millis(1000);
@@ -14,58 +14,48 @@ const SPARING_TIME: Millis = Millis(1000);
 impl Allocator {
     /// Creates an empty allocator with the same configuration and settings, but without quotas.
     pub fn for_borrowers(&self) -> Self {
-        let mut allocator = Self::new(self.config.clone());
+        let mut allocator = Self::new(self.accounting.config.clone());
         allocator.copy_settings(self);
         allocator
     }
 
     /// The data of an agent; `None` if it is unknown.
     pub fn agent_view(&self, id: &AgentId) -> Option<&AgentView> {
-        self.agents.slots[self.agents.find(id)?].view.as_deref()
+        self.accounting.agents.slots[self.accounting.agents.find(id)?].view.as_deref()
     }
 
     /// The role of each client.
     pub fn client_roles(&self) -> impl Iterator<Item = &Role> {
-        self.clients.all().map(|client| &self.clients.get(client).role)
+        self.accounting.clients.all().map(|client| &self.accounting.clients.get(client).role)
     }
 
     /// Records whether preemptible work runs on an agent.
     pub fn set_has_borrowers(&mut self, id: &AgentId, has_borrowers: bool) {
-        let Some(agent_ix) = self.agents.find(id) else { return };
-        let agent = &mut self.agents.slots[agent_ix];
+        let Some(agent_ix) = self.accounting.agents.find(id) else { return };
+        let agent = &mut self.accounting.agents.slots[agent_ix];
         let had_borrowers = std::mem::replace(&mut agent.has_borrowers, has_borrowers);
-        self.agents.with_borrowers.put(agent_ix.0, has_borrowers);
+        self.accounting.agents.with_borrowers.put(agent_ix.0, has_borrowers);
 
-        if had_borrowers && !has_borrowers && !self.clients.sparing.is_empty() {
+        if had_borrowers && !has_borrowers && !self.accounting.clients.sparing.is_empty() {
             agent.blocked.clear_all();
-            self.agents.dirty.set(agent_ix.0);
+            self.accounting.agents.dirty.set(agent_ix.0);
         }
     }
 
     /// The earliest time at which [`Allocator::advance_sparing`] has work.
     pub fn next_sparing_wake(&self, now: Millis) -> Option<Millis> {
-        self.clients.sparing.values().map(|until| until.unwrap_or(now)).min()
+        self.accounting.clients.sparing.values().map(|until| until.unwrap_or(now)).min()
     }
 
     /// Starts and ends the time for which clients spare borrowers. Call this before each plan.
     pub fn advance_sparing(&mut self, now: Millis) {
-        for (client, until) in std::mem::take(&mut self.clients.sparing) {
+        for (client, until) in std::mem::take(&mut self.accounting.clients.sparing) {
             let until = until.unwrap_or(now.saturating_add(SPARING_TIME));
             if now < until {
-                self.clients.sparing.insert(client, Some(until));
+                self.accounting.clients.sparing.insert(client, Some(until));
             } else {
-                self.clients.renewed.set(client.0);
+                self.accounting.clients.renewed.set(client.0);
             }
-        }
-    }
-
-    /// Handles a client that has begun or ceased to want offers.
-    pub(crate) fn update_sparing(&mut self, client: ClientIx) {
-        let is_stack = self.clients.view_of(client).is_some_and(|view| view.is_built_in);
-        if self.clients.get(client).wanting && !is_stack && !self.agents.with_borrowers.is_empty() {
-            self.clients.sparing.insert(client, None);
-        } else {
-            self.clients.sparing.remove(&client);
         }
     }
 }

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use mesarch_types::{Resource, Resources};
 
+use super::Accounting;
 use crate::{
     agent::Holder,
-    allocator::Allocator,
     index::{AgentIx, ClientIx, NodeIx},
     resource_kinds::ResourceTraits,
 };
@@ -25,7 +25,7 @@ impl Holder {
     }
 }
 
-impl Allocator {
+impl Accounting {
     /// Records that a client holds `resources` on an agent. They must not be empty or contain a role
     /// allocation.
     ///

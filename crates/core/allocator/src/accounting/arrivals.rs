@@ -6,20 +6,19 @@
 use mesarch_fault_injection::{Fault, on};
 use mesarch_types::{AgentId, Millis};
 
-use crate::{allocator::Allocator, index::AgentIx};
+use super::Accounting;
+use crate::index::AgentIx;
 
 /// Time for which only owed slots are offered an agent that has arrived.
 const ARRIVAL_DELAY: Millis = Millis::from_secs(2);
 
-impl Allocator {
-    /// Returns the agents that could not be offered at the last call, and can be now.
-    pub fn take_arrivals(&mut self) -> Vec<AgentId> {
+impl Accounting {
+    pub(crate) fn take_arrivals(&mut self) -> Vec<AgentId> {
         let arrived = std::mem::take(&mut self.agents.arrived);
         arrived.ones().map(|number| self.agents.slots[AgentIx(number)].id.clone()).collect()
     }
 
-    /// Offers an agent only to owed slots until 2 s after its arrival.
-    pub fn delay_offers(&mut self, agent: &AgentId, arrived_at: Millis) {
+    pub(crate) fn delay_offers(&mut self, agent: &AgentId, arrived_at: Millis) {
         if let Some(agent_ix) = self.agents.find(agent)
             && !on(Fault::OfferArrivalsAtOnce)
         {
@@ -34,10 +33,10 @@ impl Allocator {
         }
     }
 
-    /// Takes the free resources of the delayed agents for the rest of a plan.
+    /// Sets the free resources of the delayed agents aside for the rest of a plan.
     pub(crate) fn withhold_arrivals(&mut self) {
         for agent_ix in self.agents.delayed.keys() {
-            self.holds.gathered.insert(*agent_ix, self.agents.slots[*agent_ix].free_resources());
+            self.set_aside.insert(*agent_ix, self.agents.slots[*agent_ix].free_resources());
         }
     }
 }
