@@ -27,8 +27,8 @@ use reference::Discipline;
 pub fn compare(jobs: &[Job], settings: &Settings) -> Result<Comparison, ReplayError> {
     let cpus = settings.total_cpus();
     let mesarch = driver::start_times(jobs, settings)?;
-    let fcfs = reference::start_times(jobs, cpus, Discipline::Fcfs);
-    let easy = reference::start_times(jobs, cpus, Discipline::Easy);
+    let fcfs = reference::start_times(jobs, settings, Discipline::Fcfs);
+    let easy = reference::start_times(jobs, settings, Discipline::Easy);
 
     Ok(Comparison {
         first_job: jobs.first().map_or(0, |job| job.number),
@@ -52,8 +52,8 @@ mod tests {
         stretch: 300,
     };
 
-    /// A gang of 2 x 3.5 CPUs that overruns its request, a job that must wait for it, one that fits beside
-    /// it only in one pool of CPUs, one that is too wide, and one after two idle months.
+    /// A gang of 2 x 3.5 CPUs that overruns its request, a job that must wait for it, one that would fit
+    /// beside it only in one pool of CPUs, one that is too wide, and one after two idle months.
     const LOG: &str = "\
         1       0 0 700 7 -1 -1 7  600 -1 1 1 1 -1 -1 -1 -1 -1
         2     100 0 100 4 -1 -1 4  200 -1 1 2 1 -1 -1 -1 -1 -1
@@ -86,10 +86,10 @@ mod tests {
         let comparison = compare(&workload().jobs[..3], &SETTINGS).unwrap();
         let table = Table([(1, comparison)].into()).to_string();
 
-        // The waits add up to 900, 900 and 500 s. The jobs use 4700 of 8 x 700 CPU seconds.
+        // The waits add up to 900 s. The jobs use 4700 of 8 x 700 CPU seconds.
         assert_eq!(comparison.fcfs.utilisation, 4700.0 / 5600.0);
         let medians: Vec<_> = table.lines().last().unwrap().split_whitespace().take(4).collect();
-        assert_eq!(medians, ["median", "0.08", "0.08", "0.05"]);
+        assert_eq!(medians, ["median", "0.08", "0.08", "0.08"]);
     }
 
     #[test]

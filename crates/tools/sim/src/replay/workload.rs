@@ -55,8 +55,13 @@ pub struct Job {
 
 impl Job {
     /// Number of equal tasks: as few as the size of the machines allows.
-    fn tasks(&self, settings: &Settings) -> u32 {
+    pub(super) fn tasks(&self, settings: &Settings) -> u32 {
         self.cpus.div_ceil(settings.machine_cpus)
+    }
+
+    /// The CPUs of each task, in thousandths. Whole CPUs would make a gang larger than the job in the log.
+    pub(super) fn task_millicpus(&self, settings: &Settings) -> u64 {
+        u64::from(self.cpus) * 1000 / u64::from(self.tasks(settings))
     }
 
     /// The same jobs lack their limit in each replay.
@@ -68,9 +73,8 @@ impl Job {
     }
 
     fn definition(&self, settings: &Settings) -> pb::Service {
-        // Whole CPUs would make a gang larger than the job in the log. Resources have three decimals.
         let tasks = self.tasks(settings);
-        let cpus = (f64::from(self.cpus) * 1000.0 / f64::from(tasks)).floor() / 1000.0;
+        let cpus = self.task_millicpus(settings) as f64 / 1000.0;
         let service = Service { name: "job", replicas: tasks, cpus, mem: TASK_MEMORY, ..Service::default() };
 
         let job = pb::Job {
