@@ -10,7 +10,7 @@ from concurrent.futures import CancelledError
 
 import dask
 import pytest
-from dev_cluster import wait_until
+from dev_cluster import WAIT_SECONDS, wait_until
 from distributed import Client, Security
 
 from mesarch import MesarchError, Pool, Task
@@ -88,13 +88,18 @@ def test_strangers_get_no_key_no_connection_and_no_page(cluster):
                     urllib.request.urlopen(f"http://127.0.0.1:{server['services']['dashboard']}/{path}")
 
 
+def script(cluster, text):
+    path = cluster.new_file()
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+    return str(path)
+
+
 def test_a_worker_that_cannot_reach_the_client_says_so(cluster):
-    python = cluster.new_file()
-    python.write_text(f'#!/bin/sh\nexec unshare --net sh -c \'ip link set lo up; exec "$@"\' - {sys.executable} "$@"\n')
-    python.chmod(0o755)
-    with MesarchCluster(python=str(python), config=cluster.config()) as workers:
+    python = script(cluster, f'exec unshare --net sh -c \'ip link set lo up; exec "$@"\' - {sys.executable} "$@"')
+    with MesarchCluster(python=python, config=cluster.config()) as workers:
         # Dask's setting for this timeout would also limit the connections that must succeed.
-        workers.new_spec["options"]["death_timeout"] = 3
+        workers.new_spec["options"]["death_timeout"] = 1
         workers.scale(1)
         with pytest.raises(MesarchError, match=f"cannot reach the scheduler in this process at {workers.scheduler_address}"):
             workers.wait_for_workers(1)
@@ -103,6 +108,53 @@ def test_a_worker_that_cannot_reach_the_client_says_so(cluster):
 def test_a_missing_python_is_named(cluster):
     with MesarchCluster(n_workers=1, python="/no/python") as workers, pytest.raises(MesarchError, match="It needs /no/python"):
         workers.wait_for_workers(1)
+
+
+def test_computations_raise_the_error_if_no_worker_ever_starts_and_work_after_a_repair(cluster):
+    python = script(cluster, "exit 5")
+    with MesarchCluster(python=python) as workers, Client(workers) as client:
+        workers.adapt(minimum=0, maximum=2, interval="200ms")
+        total = client.submit(sum, client.map(abs, range(20)))
+        with pytest.raises(MesarchError, match="cannot start on .* status 5"):
+            total.result(timeout=WAIT_SECONDS)
+
+        wait_until(lambda: not workers.workers)
+        os.replace(script(cluster, f'exec {sys.executable} "$@"'), python)
+        assert client.submit(abs, -100).result(timeout=WAIT_SECONDS) == 100
+
+
+@pytest.mark.long
+def test_after_a_first_worker_failed_starts_are_repeated_with_growing_pauses(cluster):
+    # The starts 2, 3 and 4 fail. Without the first start, that would fail the computation.
+    starts = cluster.new_file()
+    python = script(cluster, f'date +%s.%N >>{starts}; case $(wc -l <{starts}) in [234]) exit 1; esac; exec {sys.executable} "$@"')
+    with MesarchCluster(n_workers=1, python=python) as workers, Client(workers) as client:
+        client.wait_for_workers(1)
+        workers.scale(0)
+        wait_until(lambda: not client.nthreads())
+
+        workers.adapt(minimum=0, maximum=1, interval="200ms")
+        assert client.submit(abs, -2).result(timeout=2 * WAIT_SECONDS) == 2
+
+    times = [float(line) for line in starts.read_text().split()]
+    for index, pause in [(1, 1), (2, 2), (3, 4)]:
+        assert times[index + 1] - times[index] >= pause
+
+
+@pytest.mark.long
+def test_a_slow_worker_is_awaited_while_another_keeps_failing(cluster):
+    # The first task waits until the other worker has failed more often than the limit.
+    failures = cluster.new_file()
+    python = script(
+        cluster,
+        f"""
+        mkdir {cluster.folder}/slow-worker || {{ echo >>{failures}; exit 1; }}
+        until [ $(wc -l <{failures}) -ge 4 ]; do sleep 0.2; done
+        exec {sys.executable} "$@"
+        """,
+    )
+    with MesarchCluster(n_workers=2, python=python) as workers, Client(workers) as client:
+        assert client.submit(abs, -1).result(timeout=2 * WAIT_SECONDS) == 1
 
 
 def test_computations_end_when_the_framework_is_removed(cluster):

@@ -6,6 +6,7 @@ import inspect
 import json
 import logging
 import math
+import pickle
 import sys
 import tempfile
 from collections.abc import Callable
@@ -28,6 +29,11 @@ log = logging.getLogger("mesarch")
 # Dask's HTTP servers have no authentication, and their usual routes would show logs and the names of tasks to other teams.
 NO_WORKER_ROUTES = {"DASK_DISTRIBUTED__WORKER__HTTP__ROUTES": "[]"}
 NO_SCHEDULER_ROUTES = {"distributed.scheduler.http.routes": ["distributed.http.health"]}
+# The pause after a failed start doubles from the first value to the second.
+RESTART_PAUSE_MIN_SECONDS = 1
+RESTART_PAUSE_MAX_SECONDS = 60
+# If no worker has ever connected, callers get an error when each worker has failed so many times.
+FAILED_STARTS_MAX = 3
 
 
 class MesarchCluster(SpecCluster):
@@ -36,7 +42,8 @@ class MesarchCluster(SpecCluster):
         with MesarchCluster(n_workers=2) as cluster, Client(cluster) as client:
             print(client.submit(sum, [1, 2]).result())
 
-    A worker that ends is replaced. If a worker cannot start, the reason is logged, and `wait_for_workers` raises `MesarchError`.
+    A worker that ends is replaced. A worker that cannot start is tried again after a growing pause. If none has ever started, and each
+    has failed three times, `wait_for_workers` and the waiting computations raise `MesarchError`.
 
     Args:
         n_workers: The initial number of workers. `scale` and `adapt` change it.
@@ -50,6 +57,8 @@ class MesarchCluster(SpecCluster):
         port: The port of the scheduler. The default is a free one.
         config: The Mesarch cluster. The default is `Config.find()`.
     """
+
+    scheduler: Scheduler
 
     def __init__(
         self,
@@ -79,7 +88,7 @@ class MesarchCluster(SpecCluster):
             env={"TLS_CERTIFICATE": security.tls_worker_cert, "PYTHONHASHSEED": "1", **NO_WORKER_ROUTES},
             secret_env={"TLS_KEY": security.tls_worker_key},
         )
-        self._was_reached = False
+        self._has_had_worker = False
         self._pool_failure: MesarchError | None = None
         self._pool = Pool("dask", role=role, preemptible=preemptible, config=config)
 
@@ -88,7 +97,7 @@ class MesarchCluster(SpecCluster):
             "task": task,
             "replace": self._replace,
             "abort": self._abort,
-            "was_reached": lambda: self._was_reached,
+            "report_failed_start": self._fail_computations_if_no_worker_starts,
             "nthreads": math.ceil(worker_cpus),
             "memory_limit": int(worker_mem * 2**20),
             "death_timeout": parse_timedelta(dask.config.get("distributed.comm.timeouts.connect")),
@@ -123,9 +132,29 @@ class MesarchCluster(SpecCluster):
             log.error("closing the Dask cluster: %s", error)
             self._aborting = asyncio.create_task(self._close())
 
+    def _start_failure(self) -> MesarchError | None:
+        # Failures prove little while another worker still pulls its image or waits for room.
+        workers = list(self.workers.values())
+        if self._has_had_worker or not workers or any(worker.failed_starts < FAILED_STARTS_MAX for worker in workers):
+            return None
+        return MesarchError(workers[0].failure)
+
+    def _fail_computations_if_no_worker_starts(self) -> None:
+        error = self._start_failure()
+        if error is None:
+            return
+
+        # Dask does the same after its `no-workers-timeout`, but that would also end a wait for room.
+        stimulus_id = "no-worker-starts"
+        recommendations = {}
+        for task in [*self.scheduler.queued, *self.scheduler.unrunnable]:
+            dependents = self.scheduler.transition(task.key, "erred", stimulus_id, exception=pickle.dumps(error), cause=task.key)
+            recommendations.update(dependents)
+        self.scheduler.transitions(recommendations, stimulus_id)
+
     def _update_worker_status(self, op: str, msg: Any) -> None:
         if op == "add":
-            self._was_reached = True
+            self._has_had_worker = True
             for info in msg["workers"].values():
                 if worker := self.workers.get(info["name"]):
                     worker.has_connected = True
@@ -135,18 +164,17 @@ class MesarchCluster(SpecCluster):
 
     async def _wait_for_workers(self, n_workers: int = 0, timeout: float | None = None) -> None:
         try:
-            await race(super()._wait_for_workers(n_workers, timeout), self._raise_failure(n_workers))
+            await race(super()._wait_for_workers(n_workers, timeout), self._raise_failure())
         finally:
             # Dask's own error would name only a closed connection.
             if self._pool_failure:
                 raise self._pool_failure
 
-    async def _raise_failure(self, n_workers: int) -> None:
+    async def _raise_failure(self) -> None:
         while self._pool_failure is None:
             await asyncio.sleep(0.1)
-            failures = [worker.failure for worker in self.workers.values() if worker.failure]
-            if failures and len(self.workers) - len(failures) < n_workers:
-                raise MesarchError(failures[0])
+            if error := self._start_failure():
+                raise error
 
     async def _close(self) -> None:
         try:
@@ -168,18 +196,19 @@ class _Worker(ProcessInterface):
         task: Task,
         replace: Callable[[int], None],
         abort: Callable[[MesarchError], None],
-        was_reached: Callable[[], bool],
+        report_failed_start: Callable[[], None],
         **options: Any,
     ) -> None:
         super().__init__()
         self.has_connected = False
+        self.failed_starts = 0
         self.failure: str | None = None
         self._scheduler = scheduler
         self._name = name
         self._pool = pool
         self._replace = replace
         self._abort = abort
-        self._was_reached = was_reached
+        self._report_failed_start = report_failed_start
         self._task = dataclasses.replace(task, command=[*task.command, json.dumps({"scheduler_ip": scheduler, "name": name, **options})])
 
     async def start(self) -> None:
@@ -192,21 +221,26 @@ class _Worker(ProcessInterface):
         await super().close()
 
     async def _supervise(self) -> None:
-        try:
-            result = await asyncio.wrap_future(self._pool.submit(self._task))
-        except MesarchError as error:
-            # The pool has ended, so computations would wait for workers for ever.
-            self._abort(error)
-            return
+        pause = RESTART_PAUSE_MIN_SECONDS
+        while True:
+            try:
+                result = await asyncio.wrap_future(self._pool.submit(self._task))
+            except MesarchError as error:
+                # The pool has ended, so computations would wait for workers for ever.
+                self._abort(error)
+                return
 
-        # If other workers have reached the scheduler, its address is right, and a timeout may be due to load.
-        if result.exit_code == _dask_worker.UNREACHABLE_EXIT_CODE and self._was_reached():
-            log.warning("a Dask worker on %s has not reached %s in time; replacing it", result.hostname, self._scheduler)
-        elif result.state in ("failed", "error") and not self.has_connected:
+            if self.has_connected:
+                self._replace(self._name)
+                return
+
+            self.failed_starts += 1
             self.failure = self._explain(result)
-            log.error("%s", self.failure)
-            return
-        self._replace(self._name)
+            log.warning("%s. Trying again in %s s", self.failure, pause)
+            self._report_failed_start()
+
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, RESTART_PAUSE_MAX_SECONDS)
 
     def _explain(self, result: TaskResult) -> str:
         if result.exit_code == _dask_worker.UNREACHABLE_EXIT_CODE:
@@ -215,6 +249,6 @@ class _Worker(ProcessInterface):
                 "set `host` and `port` to an address that the agents reach, or run this program in the cluster"
             )
         problem = f"a Dask worker cannot start on {result.hostname}: {result.message}"
-        if result.state == "error":
+        if result.state != "failed":
             return problem
         return f"{problem}. It needs {self._task.command[0]} with the package `distributed`; see `mesarch logs {result.task_id}`"
