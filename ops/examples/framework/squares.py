@@ -1,10 +1,13 @@
 """Adds squares with Dask."""
 
+import sys
+
 from distributed import Client
 
+from mesarch import Task
 from mesarch.dask import MesarchCluster
 
-with MesarchCluster(n_workers=1, worker_cpus=1, worker_mem=512) as cluster, Client(cluster) as client:
-    client.wait_for_workers(1)
+worker = Task([sys.executable], cpus=1, mem=512)
+with MesarchCluster(n_workers=1, worker=worker) as cluster, Client(cluster) as client:
     squares = client.map(lambda number: number**2, range(100))
     print(client.submit(sum, squares).result())

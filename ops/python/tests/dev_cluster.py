@@ -32,13 +32,15 @@ def is_stopped(pid):
 
 
 class DevCluster:
-    def __init__(self, *flags):
+    def __init__(self, *flags, agent_resources=None):
         self.folder = Path(tempfile.mkdtemp())
         # The tasks of teams run as other Unix users.
         self.folder.chmod(0o1777)
         self._env = {"PATH": os.environ["PATH"], "XDG_RUNTIME_DIR": str(self.folder)}
         # Tests read the output of ended tasks, also on a machine with little free disk space.
         self._env["MESARCH_AGENT_GC_DISK_HEADROOM"] = "0"
+        if agent_resources:
+            self._env["MESARCH_AGENT_RESOURCES"] = agent_resources
         self._process = subprocess.Popen(["mesarch", "dev", *flags], env=self._env, stdout=subprocess.PIPE)
         self.ready = json.loads(self._process.stdout.readline())
 

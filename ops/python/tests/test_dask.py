@@ -10,7 +10,7 @@ from concurrent.futures import CancelledError
 
 import dask
 import pytest
-from dev_cluster import WAIT_SECONDS, wait_until
+from dev_cluster import WAIT_SECONDS, DevCluster, wait_until
 from distributed import Client, Security
 
 from mesarch import MesarchError, Pool, Task
@@ -32,6 +32,53 @@ def test_workers_scale_and_adapt(cluster):
         assert client.submit(os.getuid).result() != os.getuid()
         wait_until(lambda: not cluster.get("tasks"))
     assert not cluster.get("frameworks")
+
+
+def test_workers_get_their_template_and_the_configuration_of_dask(cluster):
+    template = Task(
+        f"export SHELL_STEP=done; exec {sys.executable}",
+        name="analysis",
+        cpus=1.5,
+        mem=300,
+        env={"PLAIN": "one", "DASK_BUCKET__REGION": "west"},
+        secret_env={"PASSWORD": "two"},
+    )
+    settings = {"bucket.region": "east", "bucket.key": "three", "distributed.worker.resources": {"licence": 1}, "not-json": object()}
+    with dask.config.set(settings), MesarchCluster(n_workers=1, worker=template) as workers, Client(workers) as client:
+        variables = client.submit(lambda: dict(os.environ), resources={"licence": 1}).result(timeout=WAIT_SECONDS)
+        assert [variables[name] for name in ["SHELL_STEP", "PLAIN", "PASSWORD", "OMP_NUM_THREADS"]] == ["done", "one", "two", "1"]
+        assert client.submit(dask.config.get, "bucket").result() == {"region": "west", "key": "three"}
+
+        [worker] = client.scheduler_info()["workers"].values()
+        assert (worker["nthreads"], worker["memory_limit"]) == (2, 300 * 2**20)
+        assert "analysis" in [task["name"] for task in cluster.get("tasks")]
+
+
+@pytest.mark.parametrize(("threads", "env", "expected"), [(None, {}, "1"), (2, {}, "3"), (9, {}, "1"), (2, {"OMP_NUM_THREADS": "5"}, "5")])
+def test_the_threads_of_a_worker_share_its_cpus(cluster, threads, env, expected):
+    with MesarchCluster(worker=Task("python3", cpus=6, mem=512, env=env), threads_per_worker=threads) as workers:
+        options = workers.new_spec["options"]
+        assert options["nthreads"] == (threads or 6)
+        assert options["task"].env["OMP_NUM_THREADS"] == expected
+
+
+def test_workers_that_could_never_compute_are_refused():
+    with pytest.raises(ValueError, match="at least 256 MB, but is 128"):
+        MesarchCluster(worker=Task("python3"))
+    with pytest.raises(ValueError, match="threads_per_worker"):
+        MesarchCluster(threads_per_worker=0)
+
+
+@pytest.mark.long
+def test_each_worker_gets_its_own_gpu():
+    template = Task([sys.executable], mem=512, gpus=1)
+    with (
+        DevCluster("--masters=1", agent_resources="cpus:2;mem:1024;gpus:2") as cluster,
+        MesarchCluster(n_workers=2, worker=template, config=cluster.config()) as workers,
+        Client(workers) as client,
+    ):
+        client.wait_for_workers(2)
+        assert sorted(client.run(os.getenv, "CUDA_VISIBLE_DEVICES").values()) == ["0", "1"]
 
 
 def test_the_scheduler_imports_from_no_directory_that_another_user_has_created(cluster, tmp_path):
@@ -77,6 +124,9 @@ def test_strangers_get_no_key_no_connection_and_no_page(cluster):
         assert not files_with(patterns, master_folder)
         assert key.splitlines()[2] not in cluster.run("describe", "task", cluster.get("tasks")[0]["id"], "-o", "json")
 
+        dask_config = workers.new_spec["options"]["task"].secret_env["DASK_INTERNAL_INHERIT_CONFIG"]
+        assert not files_with(["-e", dask_config[:100]], master_folder)
+
         stranger = Security.temporary()
         stranger.tls_ca_file = workers.security.tls_ca_file
         with pytest.raises(OSError):
@@ -97,7 +147,7 @@ def script(cluster, text):
 
 def test_a_worker_that_cannot_reach_the_client_says_so(cluster):
     python = script(cluster, f'exec unshare --net sh -c \'ip link set lo up; exec "$@"\' - {sys.executable} "$@"')
-    with MesarchCluster(python=python, config=cluster.config()) as workers:
+    with MesarchCluster(worker=Task([python], mem=512), config=cluster.config()) as workers:
         # Dask's setting for this timeout would also limit the connections that must succeed.
         workers.new_spec["options"]["death_timeout"] = 1
         workers.scale(1)
@@ -106,13 +156,13 @@ def test_a_worker_that_cannot_reach_the_client_says_so(cluster):
 
 
 def test_a_missing_python_is_named(cluster):
-    with MesarchCluster(n_workers=1, python="/no/python") as workers, pytest.raises(MesarchError, match="It needs /no/python"):
+    with MesarchCluster(n_workers=1, worker=Task(["/no/python"], mem=512)) as workers, pytest.raises(MesarchError, match="/no/python"):
         workers.wait_for_workers(1)
 
 
 def test_computations_raise_the_error_if_no_worker_ever_starts_and_work_after_a_repair(cluster):
     python = script(cluster, "exit 5")
-    with MesarchCluster(python=python) as workers, Client(workers) as client:
+    with MesarchCluster(worker=Task([python], mem=512)) as workers, Client(workers) as client:
         workers.adapt(minimum=0, maximum=2, interval="200ms")
         total = client.submit(sum, client.map(abs, range(20)))
         with pytest.raises(MesarchError, match="cannot start on .* status 5"):
@@ -128,7 +178,7 @@ def test_after_a_first_worker_failed_starts_are_repeated_with_growing_pauses(clu
     # The starts 2, 3 and 4 fail. Without the first start, that would fail the computation.
     starts = cluster.new_file()
     python = script(cluster, f'date +%s.%N >>{starts}; case $(wc -l <{starts}) in [234]) exit 1; esac; exec {sys.executable} "$@"')
-    with MesarchCluster(n_workers=1, python=python) as workers, Client(workers) as client:
+    with MesarchCluster(n_workers=1, worker=Task([python], mem=512)) as workers, Client(workers) as client:
         client.wait_for_workers(1)
         workers.scale(0)
         wait_until(lambda: not client.nthreads())
@@ -153,12 +203,12 @@ def test_a_slow_worker_is_awaited_while_another_keeps_failing(cluster):
         exec {sys.executable} "$@"
         """,
     )
-    with MesarchCluster(n_workers=2, python=python) as workers, Client(workers) as client:
+    with MesarchCluster(n_workers=2, worker=Task([python], mem=512)) as workers, Client(workers) as client:
         assert client.submit(abs, -1).result(timeout=2 * WAIT_SECONDS) == 1
 
 
 def test_computations_end_when_the_framework_is_removed(cluster):
-    with MesarchCluster(n_workers=1, worker_cpus=10_000) as workers, Client(workers) as client:
+    with MesarchCluster(n_workers=1, worker=Task([sys.executable], cpus=10_000, mem=512)) as workers, Client(workers) as client:
         future = client.submit(abs, -1)
         cluster.run("teardown", "dask", "--yes")
         with pytest.raises(MesarchError, match="removed"):

@@ -71,9 +71,11 @@ END
   MESARCH_CONFIG=alice.toml venv/bin/python - <<'END'
 import os
 from distributed import Client
+from mesarch import Task
 from mesarch.dask import MesarchCluster
 
-with MesarchCluster(2, worker_cpus=4, image=os.environ["IMAGE"]) as cluster, Client(cluster) as client:
+worker = Task(["python3"], cpus=4, mem=1024, image=os.environ["IMAGE"], runtime="runc")
+with MesarchCluster(2, worker=worker) as cluster, Client(cluster) as client:
     client.wait_for_workers(2, timeout=600)
     number = client.submit(abs, -3, workers=[0])
     assert client.submit(pow, number, 2, workers=[1]).result(timeout=60) == 9

@@ -7,6 +7,7 @@ import json
 import logging
 import math
 import pickle
+import shlex
 import sys
 import tempfile
 from collections.abc import Callable
@@ -34,6 +35,8 @@ RESTART_PAUSE_MIN_SECONDS = 1
 RESTART_PAUSE_MAX_SECONDS = 60
 # If no worker has ever connected, callers get an error when each worker has failed so many times.
 FAILED_STARTS_MAX = 3
+# An idle worker can need 100 MB. It accepts no work while it uses 80 % of its memory.
+WORKER_MEM_MIN_MB = 256
 
 
 class MesarchCluster(SpecCluster):
@@ -47,12 +50,11 @@ class MesarchCluster(SpecCluster):
 
     Args:
         n_workers: The initial number of workers. `scale` and `adapt` change it.
-        worker_cpus: The CPUs of each worker. Rounded up, this is its number of threads.
-        worker_mem: The memory of each worker in MB.
+        worker: The template of the workers' tasks. Its command must start Python, and gets further arguments. The default is
+            `Task([sys.executable], mem=1024)`. Workers also get the configuration that Dask has now.
+        threads_per_worker: The number of functions that a worker runs at a time. The default is its CPUs, rounded up.
         role: The role that gets the resources. The default is the user's team, or else `*`.
         preemptible: Lets the workers borrow idle resources, which regular work can take back.
-        python: The Python of the workers. The default is the path of this process's Python, or `python3` in an image.
-        image: An image for the workers, which the agents run with `runc`.
         host: The address on which the scheduler listens. The default is the one from which this machine reaches the masters.
         port: The port of the scheduler. The default is a free one.
         config: The Mesarch cluster. The default is `Config.find()`.
@@ -64,42 +66,35 @@ class MesarchCluster(SpecCluster):
         self,
         n_workers: int = 0,
         *,
-        worker_cpus: float = 1,
-        worker_mem: float = 1024,
+        worker: Task | None = None,
+        threads_per_worker: int | None = None,
         role: str | None = None,
         preemptible: bool = False,
-        python: str | None = None,
-        image: str | None = None,
         host: str | None = None,
         port: int = 0,
         config: Config | None = None,
     ) -> None:
+        template = worker or Task([sys.executable], mem=1024)
+        threads = math.ceil(template.cpus) if threads_per_worker is None else threads_per_worker
+        if threads < 1:
+            raise ValueError(f"threads_per_worker must be at least 1, but is {threads}")
+        if template.mem < WORKER_MEM_MIN_MB:
+            raise ValueError(f"the mem of a Dask worker must be at least {WORKER_MEM_MIN_MB} MB, but is {template.mem}")
+
         security = Security.temporary()
-        task = Task(
-            [python or ("python3" if image else sys.executable), "-c", inspect.getsource(_dask_worker)],
-            name="dask-worker",
-            cpus=worker_cpus,
-            mem=worker_mem,
-            ports=1,
-            image=image,
-            # The Docker containers of a team cannot reach each other's ports.
-            runtime="runc",
-            # Dask needs equal hashes on all workers.
-            env={"TLS_CERTIFICATE": security.tls_worker_cert, "PYTHONHASHSEED": "1", **NO_WORKER_ROUTES},
-            secret_env={"TLS_KEY": security.tls_worker_key},
-        )
+        task = _worker_task(template, threads, security)
         self._has_had_worker = False
         self._pool_failure: MesarchError | None = None
         self._pool = Pool("dask", role=role, preemptible=preemptible, config=config)
 
-        worker = {
+        worker_options = {
             "pool": self._pool,
             "task": task,
             "replace": self._replace,
             "abort": self._abort,
             "report_failed_start": self._fail_computations_if_no_worker_starts,
-            "nthreads": math.ceil(worker_cpus),
-            "memory_limit": int(worker_mem * 2**20),
+            "nthreads": threads,
+            "memory_limit": int(task.mem * 2**20),
             "death_timeout": parse_timedelta(dask.config.get("distributed.comm.timeouts.connect")),
         }
         # The scheduler imports modules from its directory. Dask's default is below a fixed name in /tmp, which any user can create.
@@ -115,7 +110,7 @@ class MesarchCluster(SpecCluster):
         }
         with dask.config.set(NO_SCHEDULER_ROUTES):
             super().__init__(
-                scheduler={"cls": Scheduler, "options": scheduler}, worker={"cls": _Worker, "options": worker}, security=security
+                scheduler={"cls": Scheduler, "options": scheduler}, worker={"cls": _Worker, "options": worker_options}, security=security
             )
         self.scale(n_workers)
 
@@ -185,6 +180,51 @@ class MesarchCluster(SpecCluster):
             self._scheduler_directory.cleanup()
 
 
+def _worker_task(template: Task, threads: int, security: Security) -> Task:
+    defaults = {
+        # Numerical libraries would otherwise start a thread for each CPU of the machine, in each thread of the worker.
+        "OMP_NUM_THREADS": str(max(1, int(template.cpus / threads))),
+        # Dask needs equal hashes on all workers.
+        "PYTHONHASHSEED": "1",
+    }
+
+    tls = security.get_tls_config_for_role("worker")
+    # The configuration can hold passwords.
+    secrets = {"TLS_KEY": tls["key"], "DASK_INTERNAL_INHERIT_CONFIG": _serialize_dask_config()}
+
+    return dataclasses.replace(
+        _with_arguments(template, "-c", inspect.getsource(_dask_worker)),
+        name=template.name or "dask-worker",
+        ports=max(1, template.ports),
+        env={**defaults, **template.env, **NO_WORKER_ROUTES, "TLS_CERTIFICATE": tls["cert"]},
+        secret_env={**template.secret_env, **secrets},
+        # The cluster replaces a lost worker under a new name.
+        retries=0,
+    )
+
+
+def _with_arguments(task: Task, *arguments: str) -> Task:
+    if isinstance(task.command, str):
+        return dataclasses.replace(task, command=f"{task.command.rstrip()} {shlex.join(arguments)}")
+    return dataclasses.replace(task, command=[*task.command, *arguments])
+
+
+def _serialize_dask_config() -> str:
+    sections = {}
+    for name, section in dask.config.config.items():
+        # This setting can name a client of this process.
+        if name == "scheduler":
+            continue
+
+        try:
+            json.dumps(section)
+        except TypeError as error:
+            log.warning("Dask's workers do not get the section `%s` of its configuration: %s", name, error)
+        else:
+            sections[name] = section
+    return dask.config.serialize(sections)
+
+
 class _Worker(ProcessInterface):
     """The task of one worker. `options` are arguments of `distributed.Worker`."""
 
@@ -209,7 +249,7 @@ class _Worker(ProcessInterface):
         self._replace = replace
         self._abort = abort
         self._report_failed_start = report_failed_start
-        self._task = dataclasses.replace(task, command=[*task.command, json.dumps({"scheduler_ip": scheduler, "name": name, **options})])
+        self._task = _with_arguments(task, json.dumps({"scheduler_ip": scheduler, "name": name, **options}))
 
     async def start(self) -> None:
         self._supervisor = asyncio.create_task(self._supervise())
@@ -249,6 +289,8 @@ class _Worker(ProcessInterface):
                 "set `host` and `port` to an address that the agents reach, or run this program in the cluster"
             )
         problem = f"a Dask worker cannot start on {result.hostname}: {result.message}"
-        if result.state != "failed":
-            return problem
-        return f"{problem}. It needs {self._task.command[0]} with the package `distributed`; see `mesarch logs {result.task_id}`"
+        if result.state == "failed":
+            problem += f". Its command must start a Python with the package `distributed`; see `mesarch logs {result.task_id}`"
+        if self._task.image and self._task.runtime == "docker":
+            problem += '. The workers of a team need `runtime="runc"`, because its Docker containers cannot reach each other'
+        return problem

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from distributed import Client, wait
 
+from mesarch import Task
 from mesarch.dask import MesarchCluster
 
 signals = Path(sys.argv[1])
@@ -28,7 +29,7 @@ def square_at_the_end(number):
     return number * number
 
 
-with MesarchCluster(n_workers=3, worker_cpus=1, worker_mem=512, preemptible=True) as cluster, Client(cluster) as client:
+with MesarchCluster(n_workers=3, worker=Task([sys.executable], mem=512), preemptible=True) as cluster, Client(cluster) as client:
     client.wait_for_workers(3, timeout=300)
     first_workers = set(client.run_on_scheduler(worker_ids))
 
