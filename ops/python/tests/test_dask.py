@@ -1,5 +1,6 @@
 """Real Dask in a secure cluster."""
 
+import asyncio
 import base64
 import os
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import urllib.error
 import urllib.request
 from concurrent.futures import CancelledError
+from signal import SIGCONT, SIGSTOP
 
 import dask
 import pytest
@@ -79,6 +81,58 @@ def test_each_worker_gets_its_own_gpu():
     ):
         client.wait_for_workers(2)
         assert sorted(client.run(os.getenv, "CUDA_VISIBLE_DEVICES").values()) == ["0", "1"]
+
+
+def test_an_asynchronous_cluster_computes_and_scales(cluster):
+    async def compute():
+        async with MesarchCluster(n_workers=1, asynchronous=True) as workers, Client(workers, asynchronous=True) as client:
+            assert await client.submit(abs, -1) == 1
+            await workers.scale(2)
+            await client.wait_for_workers(2)
+
+    asyncio.run(compute())
+    assert not cluster.get("frameworks")
+
+
+@pytest.mark.long
+def test_an_asynchronous_cluster_does_not_block_the_event_loop_while_the_master_is_silent(cluster):
+    [master] = cluster.ready["masters"]
+
+    async def despite_a_pause(operation):
+        cluster.signal(master, SIGSTOP)
+        try:
+            running = asyncio.ensure_future(operation)
+            # An operation that blocks the loop would be done, after its own timeout of 30 s.
+            await asyncio.wait([running], timeout=1)
+            assert not running.done()
+        finally:
+            cluster.signal(master, SIGCONT)
+        await running
+
+    async def start_and_close():
+        workers = MesarchCluster(asynchronous=True)
+        await despite_a_pause(workers)
+        await despite_a_pause(workers.close())
+
+    asyncio.run(start_and_close())
+    assert not cluster.get("frameworks")
+
+
+def test_a_refused_framework_is_raised_by_the_start(cluster):
+    async def start():
+        async with MesarchCluster(role="shop", asynchronous=True):
+            pass
+
+    with pytest.raises(MesarchError, match="shop"):
+        asyncio.run(start())
+    with pytest.raises(MesarchError, match="shop"):
+        MesarchCluster(role="shop")
+
+
+def test_a_program_that_does_not_close_its_cluster_ends_and_leaves_nothing(cluster):
+    program = "from mesarch.dask import MesarchCluster; workers = MesarchCluster(n_workers=1); workers.wait_for_workers(1)"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=2 * WAIT_SECONDS)
+    assert not cluster.get("frameworks")
 
 
 def test_the_scheduler_imports_from_no_directory_that_another_user_has_created(cluster, tmp_path):

@@ -2,6 +2,7 @@
 
 import asyncio
 import dataclasses
+import functools
 import inspect
 import json
 import logging
@@ -11,6 +12,7 @@ import shlex
 import sys
 import tempfile
 from collections.abc import Callable
+from concurrent.futures import Future
 from typing import Any
 
 import dask.config
@@ -20,6 +22,7 @@ from distributed.comm.addressing import get_address_host
 from distributed.deploy.cluster import Cluster
 from distributed.deploy.spec import ProcessInterface
 from distributed.utils import get_ip
+from tornado.ioloop import IOLoop
 
 from . import Config, MesarchError, Pool, Task, TaskResult, _dask_worker
 from ._session import race
@@ -58,6 +61,8 @@ class MesarchCluster(SpecCluster):
         host: The address on which the scheduler listens. The default is the one from which this machine reaches the masters.
         port: The port of the scheduler. The default is a free one.
         config: The Mesarch cluster. The default is `Config.find()`.
+        asynchronous: Lets the cluster run in the caller's event loop. It then starts with `await` or `async with`.
+        loop: The event loop in which the cluster runs.
     """
 
     scheduler: Scheduler
@@ -73,6 +78,8 @@ class MesarchCluster(SpecCluster):
         host: str | None = None,
         port: int = 0,
         config: Config | None = None,
+        asynchronous: bool = False,
+        loop: IOLoop | None = None,
     ) -> None:
         template = worker or Task([sys.executable], mem=1024)
         threads = math.ceil(template.cpus) if threads_per_worker is None else threads_per_worker
@@ -85,10 +92,12 @@ class MesarchCluster(SpecCluster):
         task = _worker_task(template, threads, security)
         self._has_had_worker = False
         self._pool_failure: MesarchError | None = None
-        self._pool = Pool("dask", role=role, preemptible=preemptible, config=config)
+        self._is_asynchronous = asynchronous
+        self._create_pool = functools.partial(Pool, "dask", role=role, preemptible=preemptible, config=config or Config.find())
+        self._pool_creation: asyncio.Task[Pool] | None = None
 
         worker_options = {
-            "pool": self._pool,
+            "submit": lambda task: self._pool.submit(task),
             "task": task,
             "replace": self._replace,
             "abort": self._abort,
@@ -99,20 +108,34 @@ class MesarchCluster(SpecCluster):
         }
         # The scheduler imports modules from its directory. Dask's default is below a fixed name in /tmp, which any user can create.
         self._scheduler_directory = tempfile.TemporaryDirectory(prefix="mesarch-dask-", ignore_cleanup_errors=True)
-        scheduler = {
-            "local_directory": self._scheduler_directory.name,
-            "protocol": "tls",
-            "security": security,
-            "host": host or get_ip(get_address_host(self._pool.leader)),
-            "port": port,
-            "dashboard": False,
-            "dashboard_address": "127.0.0.1:0",
-        }
-        with dask.config.set(NO_SCHEDULER_ROUTES):
+        scheduler_options = {"local_directory": self._scheduler_directory.name, "security": security, "host": host, "port": port}
+        worker_spec = {"cls": _Worker, "options": worker_options}
+
+        try:
             super().__init__(
-                scheduler={"cls": Scheduler, "options": scheduler}, worker={"cls": _Worker, "options": worker_options}, security=security
+                scheduler={"cls": self._create_scheduler, "options": scheduler_options},
+                worker=worker_spec,
+                workers=dict.fromkeys(range(n_workers), worker_spec),
+                security=security,
+                asynchronous=asynchronous,
+                loop=loop,
             )
-        self.scale(n_workers)
+        except Exception:
+            # This ends the thread that Dask has started.
+            self.close()
+            raise
+
+    async def _start(self) -> None:
+        if self._pool_creation is None:
+            self._pool_creation = asyncio.create_task(asyncio.to_thread(self._create_pool))
+        # The thread continues if the caller is cancelled, so `_close` still needs its result.
+        self._pool = await asyncio.shield(self._pool_creation)
+        await super()._start()
+
+    def _create_scheduler(self, host: str | None, **options: Any) -> Scheduler:
+        host = host or get_ip(get_address_host(self._pool.leader))
+        with dask.config.set(NO_SCHEDULER_ROUTES):
+            return Scheduler(protocol="tls", host=host, dashboard=False, dashboard_address="127.0.0.1:0", **options)
 
     def _replace(self, name: int) -> None:
         if name in self.worker_spec:
@@ -175,9 +198,24 @@ class MesarchCluster(SpecCluster):
         try:
             await super()._close()
         finally:
-            # Dask also closes clusters when Python exits, and no thread can be started then.
-            self._pool.close()
             self._scheduler_directory.cleanup()
+            await self._close_pool()
+
+    async def _close_pool(self) -> None:
+        if self._pool_creation is None:
+            return
+
+        # `_start` raises the error if the pool could not be created.
+        await asyncio.wait([self._pool_creation])
+        if self._pool_creation.exception():
+            return
+
+        pool = self._pool_creation.result()
+        if self._is_asynchronous:
+            await asyncio.to_thread(pool.close)
+        else:
+            # Dask also closes clusters when Python exits, and no thread can be started then.
+            pool.close()
 
 
 def _worker_task(template: Task, threads: int, security: Security) -> Task:
@@ -232,7 +270,7 @@ class _Worker(ProcessInterface):
         self,
         scheduler: str,
         name: int,
-        pool: Pool,
+        submit: Callable[[Task], Future[TaskResult]],
         task: Task,
         replace: Callable[[int], None],
         abort: Callable[[MesarchError], None],
@@ -245,7 +283,7 @@ class _Worker(ProcessInterface):
         self.failure: str | None = None
         self._scheduler = scheduler
         self._name = name
-        self._pool = pool
+        self._submit = submit
         self._replace = replace
         self._abort = abort
         self._report_failed_start = report_failed_start
@@ -264,7 +302,7 @@ class _Worker(ProcessInterface):
         pause = RESTART_PAUSE_MIN_SECONDS
         while True:
             try:
-                result = await asyncio.wrap_future(self._pool.submit(self._task))
+                result = await asyncio.wrap_future(self._submit(self._task))
             except MesarchError as error:
                 # The pool has ended, so computations would wait for workers for ever.
                 self._abort(error)
