@@ -6,7 +6,8 @@
 name: mpi
 services:
   pi:
-    command: bash configs/launch.sh python3 configs/pi.py
+    # Without `-m mpi4py`, a rank that exits or raises would wait in MPI_Finalize for the others.
+    command: bash configs/launch.sh python3 -m mpi4py configs/pi.py
     environment:
       PATH: ${MPI_PREFIX:?}/bin:/usr/bin:/bin
     configs: [launch.sh, pi.py]

@@ -2,10 +2,17 @@
 # Runs the examples of ops/docs/how-to/engines.md with the real engines, as a member of a team with a quota.
 source "$(dirname "$0")/../../../lab/lab.sh"
 
-needs mpich 5.0.2
-needs pytorch 2.10.0
-needs ray 2.61.0
+# The engines are large, so a case installs only its own.
+case ${2:-} in
+  mpi_*)
+    needs mpich 5.0.2
+    needs debian-mpich any
+    ;;
+  torchrun_*) needs pytorch 2.10.0 ;;
+  ray_*) needs ray 2.61.0 ;;
+esac
 examples=$repository/ops/examples
+stopped_the_gang='has stopped the gang: Command exited with status'
 # shellcheck disable=SC2034 # `eventually` uses it.
 wait_seconds=300
 
@@ -43,6 +50,40 @@ END
   cp "$examples"/mpi/* mpi
   echo 'raise SystemExit(7 if world.rank == 2 else 0)' >>mpi/pi.py
   fails_with 'status 7' alice stack deploy mpi/compose.yml
+}
+
+# deploy_mpi ARGUMENTS: runs the example with other arguments for launch.sh, and with the program pi.py of the folder `mpi`.
+deploy_mpi() {
+  sed "s|launch.sh python3 .*|launch.sh $1|; s/timeout: 1h/timeout: 2m/" "$examples/mpi/compose.yml" >mpi/compose.yml
+  alice stack deploy mpi/compose.yml
+}
+
+# fails_with_an_early_exit LIBRARY: checks a rank that ends before MPI_Finalize, with and without an error.
+fails_with_an_early_exit() {
+  deploy_mpi "python3 configs/pi.py $1"
+  fails_with "$stopped_the_gang 3\b" deploy_mpi "python3 configs/pi.py $1 3"
+  fails_with "$stopped_the_gang 9\b" deploy_mpi "python3 configs/pi.py $1 0"
+  eventually prints_nothing processes_named hydra_pmi_proxy
+}
+
+case_mpi_fails_if_a_rank_exits_early_and_works_with_two_versions() {
+  start_cluster
+  export MPI_PREFIX=${third_party["mpich"]}
+  cp -r "$examples/mpi" .
+  sed -i 's/^pi = /if world.rank == 2: raise SystemExit(3)\n&/' mpi/pi.py
+  sed -i 's/timeout: 1h/timeout: 2m/' mpi/compose.yml
+  fails_with "$stopped_the_gang 3\b" alice stack deploy mpi/compose.yml
+
+  cp "$repository/tests/conformance/clients/engines/mpi_exit.py" mpi/pi.py
+  fails_with_an_early_exit "$MPI_PREFIX/lib/libmpi.so.12"
+  MPI_PREFIX=/usr fails_with_an_early_exit libmpich.so.12
+
+  # A proxy that refuses its arguments is not started again.
+  mkdir -p broken/bin
+  cp /usr/bin/mpiexec.hydra broken/bin
+  printf '#!/bin/sh\nexec /usr/bin/hydra_pmi_proxy --unknown\n' | install /dev/stdin broken/bin/hydra_pmi_proxy
+  MPI_PREFIX=$work/broken fails_with "$stopped_the_gang 7\b" deploy_mpi true
+  prints 'bad parameters' alice job logs mpi/pi
 }
 
 case_torchrun_trains_one_model_on_two_agents() {

@@ -18,6 +18,12 @@ mod long {
 
     #[tokio::test]
     #[ignore = "long"]
+    async fn mpi_fails_if_a_rank_exits_early_and_works_with_two_versions() {
+        run_case("examples.sh", "mpi_fails_if_a_rank_exits_early_and_works_with_two_versions").await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
     async fn ray_scales_requires_its_token_and_returns_after_a_restart_of_its_head() {
         run_case("examples.sh", "ray_scales_requires_its_token_and_returns_after_a_restart_of_its_head")
             .await
