@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the examples of ops/docs/how-to/engines.md with the real engines, as a member of a team with a quota.
+# Runs the examples of engines.md and spark.md in ops/docs/how-to with the real engines, as a member of a team with a quota.
 source "$(dirname "$0")/../../../lab/lab.sh"
 
 # The engines are large, so a case installs only its own.
@@ -10,6 +10,7 @@ case ${2:-} in
     ;;
   torchrun_*) needs pytorch 2.10.0 ;;
   ray_*) needs ray 2.61.0 ;;
+  spark_*) needs spark4 4.3.0 ;;
 esac
 examples=$repository/ops/examples
 stopped_the_gang='has stopped the gang: Command exited with status'
@@ -127,6 +128,43 @@ case_ray_scales_requires_its_token_and_returns_after_a_restart_of_its_head() {
 
   alice stack rm ray --yes
   eventually prints_nothing processes_named raylet
+}
+
+case_spark_4_runs_without_an_account_and_requires_its_secret() {
+  start_cluster
+  export SPARK_HOME=${third_party["spark4"]}/spark SPARK_HOST=node1 SPARK_SECRET=the-right-secret
+  cp -r "$examples/spark" .
+
+  # The application waits for both workers, writes a file with Hadoop, and looks for the secret while its executors run.
+  cat >>spark/squares.py <<'END'
+    import os, subprocess, time
+    while spark._jsc.sc().getExecutorMemoryStatus().size() < 3:
+        time.sleep(0.5)
+    assert spark.range(1000).repartition(4).count() == 1000
+    spark.range(10).write.parquet(os.environ["RESULTS"])
+    assert spark.read.parquet(os.environ["RESULTS"]).count() == 10
+
+    assert os.getuid() > 2_000_000_000
+    commands = subprocess.check_output(["ps", "-eww", "-o", "args"], text=True)
+    assert commands.count("CoarseGrainedExecutorBackend") == 2
+    assert os.environ["SPARK_SECRET"] not in commands
+END
+  mkdir --mode 777 results
+  sed -i "s|^    SPARK_CONF_DIR.*|&\n    RESULTS: $work/results/numbers|; s/timeout: 1h/timeout: 10m/" spark/compose.yml
+  alice stack deploy spark/compose.yml
+  prints 'the sum is 328350' alice job logs spark/squares
+
+  # Each web page listens only on loopback.
+  local pages
+  pages=$(alice service logs spark/master 2>&1 && alice service logs spark/worker 2>&1)
+  [[ $(grep --count 'Bound .*WebUI to 127.0.0.1,' <<<"$pages") == 3 ]]
+
+  local submit=("$SPARK_HOME/bin/spark-submit" --master spark://node1:7077 --conf spark.driver.host=10.0.0.1 --conf spark.ui.enabled=false)
+  fails_with 'All masters are unresponsive' timeout 5m "${submit[@]}" "$examples/spark/squares.py"
+  prints 'Expected SaslMessage' alice service logs spark/master
+
+  alice stack rm spark --yes
+  eventually prints_nothing processes_named java
 }
 
 run_case "$@"

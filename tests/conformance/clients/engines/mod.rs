@@ -32,6 +32,12 @@ mod long {
 
     #[tokio::test]
     #[ignore = "long"]
+    async fn spark_4_runs_without_an_account_and_requires_its_secret() {
+        run_case("examples.sh", "spark_4_runs_without_an_account_and_requires_its_secret").await.unwrap();
+    }
+
+    #[tokio::test]
+    #[ignore = "long"]
     async fn torchrun_trains_one_model_on_two_agents() {
         run_case("examples.sh", "torchrun_trains_one_model_on_two_agents").await.unwrap();
     }
