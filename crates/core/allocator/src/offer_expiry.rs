@@ -2,8 +2,8 @@
 //!
 //! Some schedulers keep offers on purpose. An offer that is older than
 //! [`Config::offer_timeout`](crate::Config::offer_timeout) therefore expires only if it has a *competitor*: a
-//! client of another framework that could get its resources or its quota. `accounting/responsiveness.rs`
-//! decides who gets the resources afterwards.
+//! client of another framework that could get its resources or its quota. A stack does not wait that long for
+//! a framework that hoards already. `accounting/responsiveness.rs` decides who gets the resources afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -200,11 +200,20 @@ fn check_offers_of(
     // the agent.
     let holder = |offer: &OutstandingOffer| accounting.clients.get(offer.client).framework;
     let overdue: BTreeSet<_> = offers.iter().filter(|offer| offer.deadline <= now).map(holder).collect();
-    offers.retain(|offer| overdue.contains(&holder(offer)));
+    let clients = if overdue.is_empty() {
+        // A stack may get its agents one by one, and each would cost it another timeout.
+        offers.retain(|offer| accounting.clients.hoarding.has(offer.client.0));
+        if offers.is_empty() {
+            return next;
+        }
+        wanting_stacks(accounting)
+    } else {
+        offers.retain(|offer| overdue.contains(&holder(offer)));
+        accounting.clients.wanting.clone()
+    };
 
-    let wanting = accounting.clients.wanting.clone();
     let Competition { wanted, competitors, filtered_until } =
-        competition(accounting, claims, agent_ix, offers, &wanting);
+        competition(accounting, claims, agent_ix, offers, &clients);
     if wanted.is_empty() {
         return next.min(filtered_until);
     }
@@ -222,6 +231,16 @@ fn check_offers_of(
         expired.push(offer);
     }
     next
+}
+
+fn wanting_stacks(accounting: &Accounting) -> BitSet {
+    let mut stacks = BitSet::default();
+    for client in accounting.clients.wanting.ones().map(ClientIx) {
+        if accounting.clients.view_of(client).is_some_and(|view| view.is_built_in) {
+            stacks.set(client.0);
+        }
+    }
+    stacks
 }
 
 /// Finds the `offers` that one of `clients` could use if all of them were rescinded.

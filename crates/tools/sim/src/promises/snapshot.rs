@@ -284,8 +284,8 @@ impl<'a> Snapshot<'a> {
         self.has_headroom(self.unused_guarantees(|other| other != team) + owned, cpus, holds)
     }
 
-    /// Returns true if a hold waits for work that another team's guarantee replaces, although the ends of all
-    /// tasks would leave enough beside the guarantees.
+    /// Returns true if a hold waits for work or offers that another team's guarantee replaces, although the
+    /// ends of all tasks would leave enough beside the guarantees.
     pub(super) fn guarantee_takes_room_of(&self, hold: &Hold<'_>) -> bool {
         let ends = |occupant: &Occupant<'_>| occupant.remaining().is_some();
         let mut spare: i64 = self.open_agents().map(|agent| (agent.free + agent.occupied(ends)).cpus).sum();
@@ -298,7 +298,10 @@ impl<'a> Snapshot<'a> {
             let lacking = (quota.guarantees().get("cpus").0 - staying).max(0);
 
             spare -= lacking;
-            is_in_the_way |= lacking > 0 && ending().any(|(agent, _)| hold.places.contains(&agent.record.id));
+            let mut offers = self.state.offers().filter(|offer| offer.role.top_level() == team);
+            let has_room_of_hold = ending().any(|(agent, _)| hold.places.contains(&agent.record.id))
+                || offers.any(|offer| hold.places.contains(&offer.agent));
+            is_in_the_way |= lacking > 0 && has_room_of_hold;
         }
         is_in_the_way && spare >= hold.cpus()
     }

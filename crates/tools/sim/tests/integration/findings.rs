@@ -31,6 +31,7 @@ findings! {
     hold_outlives_demand,
     hold_takes_rest_of_new_agent,
     hopeless_gangs_leave_cluster_idle,
+    hung_framework_delays_each_global_slot,
     hung_framework_delays_each_slot,
     hung_frameworks_keep_only_agent,
     large_service_blocks_small_one,

@@ -352,7 +352,8 @@ impl View {
         let ready = instances.iter().filter(|(_, instance)| instance.is_ready());
         if let Some(since) = ready.filter_map(|(_, instance)| instance.ready_since).min() {
             // An instance without a check is ready between two crashes.
-            return is_crashing && age_ms(since) < policy.stable_after().0;
+            let is_doubtful = is_crashing || self.starts_late(stack, service);
+            return is_doubtful && !self.is_stable(service, since);
         }
         let is_blocked = slot.wait.is_some_and(|(reason, since)| match reason {
             Unreachable | AbandonedWriter | NoAgent | Constraints | Volume | Full | TeamShare | Stalls => {
@@ -382,13 +383,19 @@ impl View {
             || self.starts_late(stack, service)
     }
 
+    /// Returns true if an instance that became ready at this time has proved itself.
+    fn is_stable(&self, service: &ServiceRow, ready_since: Millis) -> bool {
+        self.built.0.saturating_sub(self.wall_time(ready_since).0) >= service.spec.update.stable_after().0
+    }
+
     /// Returns true if a service has never worked, a minute after its first rollout began. The reasons of
     /// its waits may change meanwhile, so their ages say nothing.
     fn starts_late(&self, stack: &Stack, service: &ServiceRow) -> bool {
         let record = &service.record;
         // An instance without a check is ready for a moment before it crashes.
+        let mut ready_times = record.instances.values().filter_map(|instance| instance.ready_since);
         let has_worked =
-            record.completed.is_some() || record.instances.values().any(|instance| instance.is_ready());
+            record.completed.is_some() || ready_times.any(|since| self.is_stable(service, since));
         if record.has_been_ready && has_worked {
             return false;
         }
