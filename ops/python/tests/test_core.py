@@ -3,7 +3,7 @@
 import pytest
 
 from mesarch import Prefer, Task
-from mesarch._core import REPEAT_SECONDS, PoolCore
+from mesarch._core import LOOKAHEAD_MAX, PASSES_MAX, REPEAT_SECONDS, PoolCore
 
 
 def scalar(name, value, **fields):
@@ -170,12 +170,33 @@ def test_plain_tasks_ask_for_agents_with_gpus_last(gpus, waited, expected):
     assert ({"type": "GPU_RESOURCES"} in info["capabilities"]) == expected
 
 
+def near(host):
+    return Task("x", prefer=Prefer([host], wait=2))
+
+
 def test_the_wait_for_a_preferred_host_begins_with_the_first_refusal():
-    driver = Driver(*[Task("x", prefer=Prefer(["b"], wait=2))] * 2)
+    driver = Driver(near("b"))
     driver.now = 100
-    assert driver.launch(host="a") == []
-    assert driver.launch(host="b") == ["t-0-1"]
-    assert driver.launch(host="a") == ["t-1-1"]
+    assert [driver.launch(host="a") for _ in range(3)] == [[], [], ["t-0-1"]]
+
+
+def test_a_local_launch_restarts_the_wait_only_of_tasks_that_prefer_its_host():
+    driver = Driver(near("b"), near("b"), near("dead"))
+    launches = [driver.launch(host=host, cpus=cpus) for host, cpus in [("a", 9), ("b", 1), ("a", 9), ("a", 9), ("a", 9)]]
+    assert launches == [[], ["t-0-1"], ["t-2-1"], [], ["t-1-1"]]
+
+
+def test_a_local_task_goes_before_many_older_ones_whose_wait_is_over():
+    driver = Driver(*[near("dead")] * LOOKAHEAD_MAX, near("b"))
+    driver.launch(host="a")
+    driver.now += 10
+    assert driver.launch(host="b") == [f"t-{LOOKAHEAD_MAX}-1"]
+
+
+def test_local_tasks_do_not_starve_a_task_whose_host_is_dead():
+    driver = Driver(near("dead"), *[near("b")] * (2 * PASSES_MAX))
+    launches = [driver.launch(host="b") for _ in range(2 * PASSES_MAX)]
+    assert launches.index(["t-0-1"]) == PASSES_MAX + 2
 
 
 @pytest.mark.parametrize("fields", [{"cpus": 0}, {"mem": float("nan")}, {"retries": -1}])

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from dev_cluster import wait_until
+from dev_cluster import DevCluster, wait_until
 
 from mesarch import MesarchError, Pool, Prefer, Session, Task
 
@@ -90,6 +90,20 @@ def test_tasks_wait_for_their_hosts_but_not_for_ever(cluster):
 
     assert [future.result().hostname for future in futures] == hosts
     assert homeless.result().ok
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_a_job_that_lasts_ten_times_its_wait_stays_near_its_data():
+    # Each host runs its 100 tasks one after another. The third agent has no data, and is offered all the time.
+    hosts = ["agent-1.localhost"] * 100 + ["agent-2.localhost"] * 100
+    with DevCluster("--masters=1", "--agents=3") as cluster, Pool("near", config=cluster.config()) as pool:
+        cpus = cluster.agent_cpus()
+        futures = [pool.submit(Task("sleep 1", cpus=cpus, prefer=Prefer([host], wait=10))) for host in hosts]
+
+    local = sum(future.result().hostname == host for future, host in zip(futures, hosts, strict=True))
+    print(f"{local} of {len(hosts)} tasks were local")
+    assert local >= 0.95 * len(hosts)
 
 
 def test_a_preempted_task_runs_again_without_retries(cluster):

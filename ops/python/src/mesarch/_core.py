@@ -5,8 +5,10 @@ SUBSCRIBED follows it, and the core then assumes that the leader may have missed
 """
 
 import bisect
+import math
 import re
 from dataclasses import dataclass
+from itertools import islice
 
 from ._offer import Offer
 from ._task import Json, Task, TaskResult
@@ -27,8 +29,10 @@ REFUSE_SECONDS = 1
 RELAUNCH_PAUSE_SECONDS = 0.5
 # The time for which a task without GPUs waits for an agent without GPUs.
 GPU_AGENTS_AFTER_SECONDS = 2
-# Offers are matched with only this many of the oldest waiting tasks.
+# An offer is matched with only this many of the oldest local tasks, and with as many of all tasks.
 LOOKAHEAD_MAX = 1000
+# The number of later tasks that may pass the first in line before local tasks lose their precedence over it.
+PASSES_MAX = 100
 
 
 @dataclass(eq=False)
@@ -41,8 +45,14 @@ class Submission:
     first_refusal_at: float | None = None
     oldest_since: float | None = None
     has_warned: bool = False
+    # The number of later tasks that were launched while this one was first in line.
+    passes: int = 0
     attempts: int = 0
     losses: int = 0
+
+    def is_local(self, hostname: str) -> bool:
+        """Returns true if the task prefers this host, or has no preference."""
+        return self.task.prefer is None or hostname in self.task.prefer.hosts
 
 
 @dataclass
@@ -69,6 +79,8 @@ class PoolCore:
         self._ends: dict[int, TaskResult | None] = {}
         self._kill_at: dict[str, float] = {}
         self._reconcile_at: dict[str, float] = {}
+        # By host, the time of the last launch of a task that prefers it.
+        self._local_launch_at: dict[str, float] = {}
         self._declared_info: Json | None = None
         self._is_suppressed = False
         self._has_new_work = False
@@ -189,35 +201,61 @@ class PoolCore:
         if not self._offers:
             return []
 
+        # Without this, a stream of local tasks would starve a task whose hosts are dead.
+        if self._waiting and self._waiting[0].passes >= PASSES_MAX:
+            self._place_anywhere(self._waiting[0], now)
+
+        for offer in self._offers.values():
+            self._place_local_tasks(offer, now)
         for submission in self._waiting[:LOOKAHEAD_MAX]:
-            if offer := self._choose_offer(submission, now):
-                self._waiting.remove(submission)
-                submission.attempts += 1
-                submission.first_refusal_at = None
-                submission.oldest_since = None
-                task_id = f"{self._prefix}-{submission.number}-{submission.attempts}"
-                self._attempts[task_id] = Attempt(submission, offer.agent_id, offer.hostname)
-                offer.add(submission.task, task_id, self._needs_own_network)
+            self._place_anywhere(submission, now)
 
         calls = [_answer(offer) for offer in self._offers.values()]
         self._offers.clear()
         return calls
 
-    def _choose_offer(self, submission: Submission, now: float) -> Offer | None:
+    def _place_local_tasks(self, offer: Offer, now: float) -> None:
+        local = (submission for submission in self._waiting if submission.is_local(offer.hostname))
+        for submission in list(islice(local, LOOKAHEAD_MAX)):
+            if submission.ready_at <= now and offer.fits(submission.task):
+                self._launch(submission, offer, now)
+
+    def _place_anywhere(self, submission: Submission, now: float) -> None:
         fitting = [offer for offer in self._offers.values() if offer.fits(submission.task)]
         if not fitting or now < submission.ready_at:
-            return None
+            return
 
+        local = [offer for offer in fitting if submission.is_local(offer.hostname)]
+        if local:
+            self._launch(submission, local[0], now)
+        elif not self._refuses_other_hosts(submission, now):
+            self._launch(submission, fitting[0], now)
+
+    def _refuses_other_hosts(self, submission: Submission, now: float) -> bool:
+        """Returns true while a task waits for its hosts. The first refusal starts the wait."""
         prefer = submission.task.prefer
-        for offer in fitting:
-            if prefer is None or offer.hostname in prefer.hosts:
-                return offer
+        if prefer is None:
+            return False
 
-        if submission.first_refusal_at is None:
+        # A local launch shows that the host works through its tasks, so the wait starts again.
+        progress_at = max((self._local_launch_at.get(host, -math.inf) for host in prefer.hosts), default=-math.inf)
+        if submission.first_refusal_at is None or submission.first_refusal_at < progress_at:
             submission.first_refusal_at = now
-        if prefer and now < submission.first_refusal_at + prefer.wait:
-            return None
-        return fitting[0]
+        return now < submission.first_refusal_at + prefer.wait
+
+    def _launch(self, submission: Submission, offer: Offer, now: float) -> None:
+        self._waiting[0].passes += 1
+        self._waiting.remove(submission)
+        if submission.task.prefer and submission.is_local(offer.hostname):
+            self._local_launch_at[offer.hostname] = now
+
+        submission.attempts += 1
+        submission.passes = 0
+        submission.first_refusal_at = None
+        submission.oldest_since = None
+        task_id = f"{self._prefix}-{submission.number}-{submission.attempts}"
+        self._attempts[task_id] = Attempt(submission, offer.agent_id, offer.hostname)
+        offer.add(submission.task, task_id, self._needs_own_network)
 
     def _declare_demand(self, now: float) -> list[Call]:
         was_suppressed = self._is_suppressed

@@ -14,7 +14,10 @@ TASK_BYTES_MAX = 2**20
 
 @dataclass(frozen=True)
 class Prefer:
-    """Delay scheduling: a task refuses all but these hosts for `wait` seconds, counted from the first room that it refuses."""
+    """Delay scheduling: a task refuses all but these hosts for `wait` seconds, counted from the first room that it refuses.
+
+    The wait starts again whenever one of these hosts gets a task of the pool that prefers it.
+    """
 
     hosts: Collection[str]
     wait: float
