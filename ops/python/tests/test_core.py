@@ -234,13 +234,29 @@ def test_a_task_that_stays_at_the_front_of_the_queue_causes_one_warning():
         ({"prefer": ["a"]}, "prefer"),
         ({"ports": 1.0}, "ports"),
         ({"mem": "1G"}, "mem"),
+        ({"cpus": True}, "cpus"),
+        ({"gpus": True}, "gpus"),
+        ({"mem": 1e18}, "mem"),
+        ({"gpus": 10**18}, "gpus"),
+        ({"command": {"a", "b"}}, "command"),
+        ({"command": ["sleep", 1]}, "command"),
+        ({"env": ["A"]}, "env"),
+        ({"secret_env": {"A": 1}}, "secret_env"),
         ({"env": {"FILE": "\udcff"}}, "UTF-8"),
         ({"env": {"A": "x" * 2**20}}, "limit"),
     ],
 )
 def test_a_malformed_task_never_reaches_the_pool(fields, word):
     with pytest.raises((TypeError, ValueError), match=word):
-        Task("x", **fields)
+        Task(**{"command": "x", **fields})
+
+
+@pytest.mark.parametrize(
+    ("hosts", "wait", "word"), [("a", 1, "hosts"), (iter("a"), 1, "hosts"), ([["a"]], 1, "hosts"), (["a"], float("nan"), "wait")]
+)
+def test_a_malformed_preference_never_reaches_the_pool(hosts, wait, word):
+    with pytest.raises((TypeError, ValueError), match=word):
+        Prefer(hosts, wait)
 
 
 def test_large_tasks_are_spread_over_several_calls():

@@ -67,6 +67,9 @@ class Pool:
 
         A failed task has a result too. The future raises `MesarchError` only if the pool ends first. Its callbacks must not block.
         """
+        if not isinstance(task, Task):
+            raise TypeError(f"task must be a Task, but is of type {type(task).__name__}")
+
         # The caller may reuse its lists and dictionaries for the next task.
         task = dataclasses.replace(
             task, name=task.name or self._name, command=copy.copy(task.command), env=dict(task.env), secret_env=dict(task.secret_env)

@@ -1,8 +1,7 @@
 """The input and the output of a pool."""
 
 import json
-import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal
 
@@ -10,6 +9,27 @@ Json = dict[str, Any]
 
 # The masters refuse larger tasks.
 TASK_BYTES_MAX = 2**20
+# The upper bound of a task's numbers. The masters refuse the whole framework if it asks for amounts that they cannot represent.
+NUMBER_MAX = 10**9
+
+
+def _check_number(name: str, value: object, minimum: float, is_whole: bool = False) -> None:
+    # A bool is an int for Python, but not for JSON.
+    if isinstance(value, bool) or not isinstance(value, int | float) or (is_whole and not isinstance(value, int)):
+        raise TypeError(f"{name} must be {'an int' if is_whole else 'an int or a float'}, but is {value!r}")
+    if not minimum <= value <= NUMBER_MAX:
+        raise ValueError(f"{name} must be at least {minimum} and at most {NUMBER_MAX}, but is {value}")
+
+
+def _check_strings(name: str, values: Iterable[object]) -> None:
+    for value in values:
+        # The value may be a secret, so the errors do not show it.
+        if not isinstance(value, str):
+            raise TypeError(f"{name} needs a string, but has a value of type {type(value).__name__}")
+        try:
+            value.encode()
+        except UnicodeEncodeError:
+            raise ValueError(f"{name} must be valid UTF-8") from None
 
 
 @dataclass(frozen=True)
@@ -23,10 +43,13 @@ class Prefer:
     wait: float
 
     def __post_init__(self) -> None:
-        if isinstance(self.hosts, str):
-            raise TypeError(f"hosts must be a list of names, such as [{self.hosts!r}]")
-        if not isinstance(self.wait, int | float):
-            raise TypeError(f"wait must be a number of seconds, but is {self.wait!r}")
+        if isinstance(self.hosts, str) or not isinstance(self.hosts, Collection):
+            raise TypeError(f"hosts must be a list of names, but is {self.hosts!r}")
+        _check_strings("hosts", self.hosts)
+        _check_number("wait", self.wait, 0)
+
+        # The caller may reuse its list for the next task.
+        object.__setattr__(self, "hosts", frozenset(self.hosts))
 
 
 @dataclass(frozen=True)
@@ -62,6 +85,8 @@ class Task:
 
     def __post_init__(self) -> None:
         # An error during the launch would end the pool, and kill all its tasks.
+        if not isinstance(self.command, str | list | tuple):
+            raise TypeError(f"command must be a string or a list of strings, but is of type {type(self.command).__name__}")
         if not self.command:
             raise ValueError("command must not be empty")
         if self.runtime not in ("docker", "runc"):
@@ -71,34 +96,31 @@ class Task:
         if not isinstance(self.prefer, Prefer | None):
             raise TypeError(f"prefer must be Prefer(hosts, wait), but is {self.prefer!r}")
 
-        for name in ["cpus", "mem"]:
-            if not isinstance(getattr(self, name), int | float):
-                raise TypeError(f"{name} must be an int or a float, but is {getattr(self, name)!r}")
+        _check_number("cpus", self.cpus, 0.01)
+        _check_number("mem", self.mem, 1)
         for name in ["gpus", "ports", "retries"]:
-            if not isinstance(getattr(self, name), int):
-                raise TypeError(f"{name} must be an int, but is {getattr(self, name)!r}")
-        for name, minimum in [("cpus", 0.01), ("mem", 1), ("gpus", 0), ("ports", 0), ("retries", 0)]:
-            if not minimum <= getattr(self, name) < math.inf:
-                raise ValueError(f"{name} must be at least {minimum} and finite, but is {getattr(self, name)}")
+            _check_number(name, getattr(self, name), 0, is_whole=True)
 
-        for value in self._strings():
-            if not isinstance(value, str):
-                raise TypeError(f"name, image, arguments and variables must be strings, but one is of type {type(value).__name__}")
-            try:
-                value.encode()
-            except UnicodeEncodeError:
-                raise ValueError("name, image, arguments and variables must be valid UTF-8") from None
+        _check_strings("command", self._words())
+        for name in ["name", "image"]:
+            if getattr(self, name) is not None:
+                _check_strings(name, [getattr(self, name)])
+        for name, variables in [("env", self.env), ("secret_env", self.secret_env)]:
+            if not isinstance(variables, Mapping):
+                raise TypeError(f"{name} must be a dict, but is of type {type(variables).__name__}")
+            _check_strings(name, [*variables, *variables.values()])
+
         if self.text_bytes > TASK_BYTES_MAX:
             raise ValueError(f"command and variables have {self.text_bytes} bytes, but the limit is {TASK_BYTES_MAX}; pass data in files")
 
-    def _strings(self) -> list[str]:
-        words = [self.command] if isinstance(self.command, str) else self.command
-        return [self.name or "", self.image or "", *words, *self.env, *self.env.values(), *self.secret_env, *self.secret_env.values()]
+    def _words(self) -> Sequence[str]:
+        return [self.command] if isinstance(self.command, str) else self.command
 
     @property
     def text_bytes(self) -> int:
         """The size of the task's strings in JSON."""
-        return len(json.dumps(self._strings()))
+        variables = [*self.env, *self.env.values(), *self.secret_env, *self.secret_env.values()]
+        return len(json.dumps([self.name or "", self.image or "", *self._words(), *variables]))
 
     @property
     def amounts(self) -> dict[str, float]:
