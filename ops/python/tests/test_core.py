@@ -3,7 +3,8 @@
 import pytest
 
 from mesarch import Prefer, Task
-from mesarch._core import LOOKAHEAD_MAX, PASSES_MAX, REPEAT_SECONDS, PoolCore
+from mesarch._core import AGENTS_VALID_SECONDS, LOOKAHEAD_MAX, PASSES_MAX, REPEAT_SECONDS, PoolCore
+from mesarch._task import Size
 
 
 def scalar(name, value, **fields):
@@ -220,10 +221,35 @@ def test_an_unknown_task_needs_a_retry_if_its_launch_was_committed(before, prefi
 
 def test_a_task_that_stays_at_the_front_of_the_queue_causes_one_warning():
     core = Driver(Task("x", name="huge", cpus=99), Task("x")).core
-    warnings = [core.take_warning(now) for now in [100, 129, 130, 200]]
+    warnings = [core.take_warnings(now) for now in [100, 129, 130, 200]]
     assert [bool(warning) for warning in warnings] == [False, False, True, False]
-    assert "huge (cpus 99," in warnings[2]
-    assert "`mesarch describe framework F1`" in warnings[2]
+    assert "huge (cpus 99," in warnings[2][0]
+    assert "`mesarch describe framework F1`" in warnings[2][0]
+
+
+def requested_cpus(driver):
+    filters = dict(driver.calls())["UPDATE_FRAMEWORK"]["framework_info"]["offer_filters"]
+    return filters["lab"]["min_allocatable_resources"]["quantities"][0]["quantities"]["cpus"]["value"]
+
+
+def test_only_tasks_that_fit_no_agent_are_passed_and_only_until_such_an_agent_joins():
+    driver = Driver(*[Task("x", name="huge", cpus=8, mem=2000)] * 2, Task("x", cpus=4), Task("x"))
+    core = driver.core
+    assert [core.needs_agents(now) for now in [0, 2]] == [False, True]
+
+    core.set_agents({Size(8, 1000, 0), Size(4, 2000, 0)}, 2)
+    assert requested_cpus(driver) == 4
+    (warning,) = core.take_warnings(2)
+    assert "huge (cpus 8, mem 2000 MB, gpus 0, ports 0) fits no agent" in warning
+    assert not core.take_warnings(3)
+
+    core.submit(4, Task("x", name="late", gpus=1), 3)
+    assert "late" in core.take_warnings(3)[0]
+
+    later = 2 + AGENTS_VALID_SECONDS
+    assert [core.needs_agents(now) for now in [later - 1, later]] == [False, True]
+    core.set_agents({Size(8, 2000, 0)}, later)
+    assert requested_cpus(driver) == 8
 
 
 @pytest.mark.parametrize(

@@ -2,11 +2,12 @@
 
 import asyncio
 import concurrent.futures
+import re
 from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from dev_cluster import DevCluster, wait_until
+from dev_cluster import WAIT_SECONDS, DevCluster, wait_until
 
 from mesarch import MesarchError, Pool, Prefer, Session, Task
 
@@ -104,6 +105,14 @@ def test_a_job_that_lasts_ten_times_its_wait_stays_near_its_data():
     local = sum(future.result().hostname == host for future, host in zip(futures, hosts, strict=True))
     print(f"{local} of {len(hosts)} tasks were local")
     assert local >= 0.95 * len(hosts)
+
+
+def test_later_tasks_pass_one_that_fits_no_agent(cluster, caplog):
+    with Pool("passing") as pool:
+        huge = pool.submit(Task("true", name="huge", cpus=10**9, mem=10**9, gpus=10**9))
+        wait_until(lambda: re.search("the task huge .* fits no agent", caplog.text))
+        assert pool.submit(Task("true")).result(timeout=WAIT_SECONDS).ok
+        assert huge.cancel()
 
 
 def test_a_preempted_task_runs_again_without_retries(cluster):

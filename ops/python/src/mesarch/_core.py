@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from ._offer import Offer
-from ._task import Json, Task, TaskResult
+from ._task import Json, Size, Task, TaskResult
 
 Call = tuple[str, Json]
 
@@ -21,6 +21,10 @@ KNOWN_TASK_MESSAGE = "Reconciliation: Latest task state"
 UNKNOWN_TASK_MESSAGE = "Reconciliation: Task is unknown to the agent"
 # The time at the front of the queue after which a task causes a warning.
 WARN_AFTER_SECONDS = 30
+# The time at the front of the queue after which the pool checks whether any agent is large enough for a task.
+LIST_AGENTS_AFTER_SECONDS = 2
+# The time for which a list of the agents is used.
+AGENTS_VALID_SECONDS = 60
 # The interval of KILL and RECONCILE until they have had their effect.
 REPEAT_SECONDS = 5
 # The time after which unused resources are offered again.
@@ -45,10 +49,16 @@ class Submission:
     first_refusal_at: float | None = None
     oldest_since: float | None = None
     has_warned: bool = False
+    # True if no agent could run the task even if it were idle.
+    is_too_large: bool = False
     # The number of later tasks that were launched while this one was first in line.
     passes: int = 0
     attempts: int = 0
     losses: int = 0
+
+    def position(self) -> tuple[bool, int]:
+        """Returns the key by which the queue is sorted."""
+        return self.is_too_large, self.number
 
     def is_local(self, hostname: str) -> bool:
         """Returns true if the task prefers this host, or has no preference."""
@@ -81,13 +91,17 @@ class PoolCore:
         self._reconcile_at: dict[str, float] = {}
         # By host, the time of the last launch of a task that prefers it.
         self._local_launch_at: dict[str, float] = {}
+        self._agent_sizes: set[Size] = set()
+        self._agents_valid_until = -math.inf
+        # For each size that fits no agent, a task to name in the next warnings.
+        self._too_large: dict[Size, Task] = {}
         self._declared_info: Json | None = None
         self._is_suppressed = False
         self._has_new_work = False
         self._is_new_subscription = False
 
     def submit(self, number: int, task: Task, now: float) -> None:
-        self._enqueue(Submission(number, task, ready_at=now))
+        self._enqueue(Submission(number, task, ready_at=now), now)
 
     def cancel(self, number: int, now: float) -> None:
         for submission in self._waiting:
@@ -121,34 +135,61 @@ class PoolCore:
         self._ends = {}
         return ends
 
-    def take_warning(self, now: float) -> str | None:
-        """Returns a warning if one task has been at the front of the queue for long. Each task causes at most one."""
+    def needs_agents(self, now: float) -> bool:
+        """Returns true if `set_agents` should be called."""
+        if not self._waiting or now < self._agents_valid_until:
+            return False
+        return self._waiting[-1].is_too_large or self._time_at_front(now) >= LIST_AGENTS_AFTER_SECONDS
+
+    def set_agents(self, sizes: set[Size], now: float) -> None:
+        """Moves the tasks that fit none of these agents behind all others. A timer could not tell them from tasks that wait for a hold."""
+        self._agent_sizes = sizes
+        self._agents_valid_until = now + AGENTS_VALID_SECONDS
+        for submission in self._waiting:
+            self._check_size(submission)
+        self._waiting.sort(key=Submission.position)
+
+    def take_warnings(self, now: float) -> list[str]:
+        """Returns warnings for the tasks that fit no agent, and for one that is first in line for long. No task causes the same twice."""
+        warnings = [f"{_describe(task)} fits no agent; it waits for one, and later tasks pass it" for task in self._too_large.values()]
+        self._too_large.clear()
         if not self._waiting:
-            return None
+            return warnings
 
-        oldest = self._waiting[0]
-        if oldest.oldest_since is None:
-            oldest.oldest_since = now
-        waited = now - oldest.oldest_since
-        task = oldest.task
-        if oldest.has_warned or waited < WARN_AFTER_SECONDS + (task.prefer.wait if task.prefer else 0):
-            return None
-
-        oldest.has_warned = True
-        return (
-            f"the task {task.name} (cpus {task.cpus}, mem {task.mem} MB, gpus {task.gpus}, ports {task.ports}) "
-            f"has found no room for {waited:.0f} s, and can block later tasks; cancel it if it fits no agent. "
-            f"See `mesarch describe framework {self._info['id']['value']}`"
-        )
+        first = self._waiting[0]
+        waited = self._time_at_front(now)
+        is_late = waited >= WARN_AFTER_SECONDS + (first.task.prefer.wait if first.task.prefer else 0)
+        if is_late and not first.has_warned and not first.is_too_large:
+            first.has_warned = True
+            warnings.append(
+                f"{_describe(first.task)} has found no room for {waited:.0f} s, and later tasks may wait behind it. "
+                f"See `mesarch describe framework {self._info['id']['value']}`"
+            )
+        return warnings
 
     def calls(self, now: float) -> list[Call]:
         """Returns the calls that are due. They must be sent in this order, and before those of the next invocation."""
         kills = [("KILL", {"task_id": {"value": task_id}}) for task_id in _take_due(self._kill_at, now)]
         return [*kills, *self._reconcile(now), *self._answer_offers(now), *self._declare_demand(now)]
 
-    def _enqueue(self, submission: Submission) -> None:
-        bisect.insort(self._waiting, submission, key=lambda waiting: waiting.number)
+    def _enqueue(self, submission: Submission, now: float) -> None:
+        if now < self._agents_valid_until:
+            self._check_size(submission)
+        bisect.insort(self._waiting, submission, key=Submission.position)
         self._has_new_work = True
+
+    def _check_size(self, submission: Submission) -> None:
+        size = submission.task.size
+        was_too_large = submission.is_too_large
+        submission.is_too_large = not any(agent.contains(size) for agent in self._agent_sizes)
+        if submission.is_too_large and not was_too_large:
+            self._too_large.setdefault(size, submission.task)
+
+    def _time_at_front(self, now: float) -> float:
+        first = self._waiting[0]
+        if first.oldest_since is None:
+            first.oldest_since = now
+        return now - first.oldest_since
 
     def _update(self, status: Json, now: float) -> None:
         task_id = status["task_id"]["value"]
@@ -181,7 +222,7 @@ class PoolCore:
                 submission.losses += 1
             if submission.losses <= submission.task.retries:
                 submission.ready_at = now + RELAUNCH_PAUSE_SECONDS
-                self._enqueue(submission)
+                self._enqueue(submission, now)
                 return
         self._ends[submission.number] = _result(attempt, status)
 
@@ -251,6 +292,7 @@ class PoolCore:
 
         submission.attempts += 1
         submission.passes = 0
+        submission.is_too_large = False
         submission.first_refusal_at = None
         submission.oldest_since = None
         task_id = f"{self._prefix}-{submission.number}-{submission.attempts}"
@@ -287,6 +329,10 @@ def _take_due(times: dict[str, float], now: float) -> list[str]:
     due = [task_id for task_id, time in times.items() if time <= now]
     times.update(dict.fromkeys(due, now + REPEAT_SECONDS))
     return due
+
+
+def _describe(task: Task) -> str:
+    return f"the task {task.name} (cpus {task.cpus}, mem {task.mem} MB, gpus {task.gpus}, ports {task.ports})"
 
 
 def _answer(offer: Offer) -> Call:

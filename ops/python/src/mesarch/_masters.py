@@ -10,11 +10,15 @@ import aiohttp
 
 from ._config import Config
 from ._errors import DisconnectedError
+from ._task import Size
 
 # Only masters have this name in their certificates. An agent's certificate is from the same CA, and may have the same address.
 MASTER_NAME = "master.mesarch.invalid"
 PROBE_INTERVAL_SECONDS = 0.5
 PROBE_TIMEOUT_SECONDS = 5
+LIST_TIMEOUT_SECONDS = 30
+# The states of the agents that take tasks, or that may soon do so again without an operator.
+USABLE_AGENT_STATES = {"active", "full", "unresponsive", "disconnected"}
 
 
 @dataclass(frozen=True)
@@ -51,6 +55,24 @@ class Masters:
                 yield response
         except (aiohttp.ClientError, asyncio.IncompleteReadError, TimeoutError) as error:
             raise DisconnectedError(str(error) or "no answer") from error
+
+    async def agent_sizes(self, address: str) -> set[Size]:
+        """Asks a master for the total resources of the usable agents."""
+        sizes = set()
+        query: dict[str, str] = {}
+        while True:
+            async with self.request("GET", address, "/v1/agents", LIST_TIMEOUT_SECONDS, params=query) as response:
+                if response.status != 200:
+                    raise DisconnectedError(await describe(response))
+                page = await response.json()
+
+            for agent in page["items"]:
+                if agent["state"] in USABLE_AGENT_STATES:
+                    total = agent["resources"]
+                    sizes.add(Size(total.get("cpus", 0), total.get("mem", 0), total.get("gpus", 0)))
+            if not page.get("next_page"):
+                return sizes
+            query = {"page": page["next_page"]}
 
     async def find_leader(self, other_than: Leader | None = None) -> Leader:
         """Waits until a master leads. Each master is polled by itself, so a frozen one delays nothing."""

@@ -20,6 +20,8 @@ from ._task import Task, TaskResult
 
 # The longest time between two checks of the core's timers.
 TICK_SECONDS = 0.5
+# The pause after a failed request for the list of the agents.
+LIST_RETRY_SECONDS = 5
 
 
 class Pool:
@@ -120,7 +122,7 @@ class Pool:
             async with self._session as session:
                 self._core = PoolCore(session.info, secrets.token_hex(4), session.needs_own_network)
                 started.set_result(None)
-                await race(self._handle_events(), self._send_calls(), self._closing.wait())
+                await race(self._handle_events(), self._send_calls(), self._explain_waits(), self._closing.wait())
         except Exception as error:
             failure = error
 
@@ -142,15 +144,26 @@ class Pool:
         while True:
             self._changed.clear()
             self._report_ends()
-            if warning := self._core.take_warning(time.monotonic()):
-                log.warning("%s", warning)
-
             for kind, fields in self._core.calls(time.monotonic()):
                 # SUBSCRIBED follows, and the core then finds out what was lost.
                 with suppress(DisconnectedError):
                     await self._session.call(kind, **fields)
 
             await race(self._changed.wait(), asyncio.sleep(TICK_SECONDS))
+
+    async def _explain_waits(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            try:
+                if self._core.needs_agents(time.monotonic()):
+                    sizes = await self._session.masters.agent_sizes(self.leader)
+                    self._core.set_agents(sizes, time.monotonic())
+            except DisconnectedError as error:
+                log.info("cannot list the agents: %s", error)
+                await asyncio.sleep(LIST_RETRY_SECONDS)
+
+            for warning in self._core.take_warnings(time.monotonic()):
+                log.warning("%s", warning)
 
     def _report_ends(self) -> None:
         for number, result in self._core.take_ends().items():

@@ -74,6 +74,7 @@ class Session:
         info: The `FrameworkInfo` that each subscription sends.
         role: The chosen role.
         leader: The address of the leader of the latest subscription.
+        masters: The connections to the masters, within `async with`.
         needs_own_network: True if the user's Docker containers may not use the network of the agent.
     """
 
@@ -103,13 +104,13 @@ class Session:
         self._has_subscribed = asyncio.Event()
 
     async def __aenter__(self) -> Self:
-        self._masters = Masters(self._config)
+        self.masters = Masters(self._config)
         self._subscriber = asyncio.create_task(self._stay_subscribed())
         try:
             await asyncio.wait_for(race(self._has_subscribed.wait(), self._raise_failure()), self._timeout)
         except TimeoutError:
             await self._disconnect()
-            problems = "; ".join(f"{address}: {problem}" for address, problem in self._masters.problems.items())
+            problems = "; ".join(f"{address}: {problem}" for address, problem in self.masters.problems.items())
             raise MesarchError(f"cannot subscribe within {self._timeout} s; try `mesarch status`. {problems}") from None
         except BaseException:
             await self._disconnect()
@@ -162,7 +163,7 @@ class Session:
     async def _post(self, subscription: Subscription, kind: str, fields: Json) -> None:
         body = {"type": kind, "framework_id": self.info["id"], kind.lower(): fields}
         headers = {"Mesos-Stream-Id": subscription.stream_id}
-        async with self._masters.request("POST", self.leader, PATH, SILENCE_MAX_SECONDS, json=body, headers=headers) as response:
+        async with self.masters.request("POST", self.leader, PATH, SILENCE_MAX_SECONDS, json=body, headers=headers) as response:
             if response.status < 300:
                 return
             refusal = await describe(response)
@@ -175,13 +176,13 @@ class Session:
     async def _stay_subscribed(self) -> None:
         successor = None
         while True:
-            leader = successor or await self._masters.find_leader()
+            leader = successor or await self.masters.find_leader()
             subscription = self._subscription = Subscription(leader)
             try:
-                successor = await race(self._read(subscription), subscription.fail_at_end(), self._masters.find_leader(other_than=leader))
+                successor = await race(self._read(subscription), subscription.fail_at_end(), self.masters.find_leader(other_than=leader))
             except DisconnectedError as error:
                 log.info("lost the leader %s: %s", leader.address, error)
-                self._masters.problems[leader.address] = str(error)
+                self.masters.problems[leader.address] = str(error)
                 successor = None
             finally:
                 subscription.ended.set()
@@ -192,14 +193,14 @@ class Session:
     async def _read(self, subscription: Subscription) -> None:
         address = subscription.leader.address
         if "roles" not in self.info:
-            self._complete_info(await get_caller(self._masters, address) if self._config.authorization else Caller())
+            self._complete_info(await get_caller(self.masters, address) if self._config.authorization else Caller())
 
         was_suppressed = self._is_suppressed
         subscribe = {"framework_info": self.info, "suppressed_roles": [self.role] if was_suppressed else []}
         body = {"type": "SUBSCRIBE", "framework_id": self.info.get("id"), "subscribe": subscribe}
         # The id stays the same until a subscription succeeds, so a repeated request creates no second framework.
         headers = {"Mesarch-Stream-Id": self._next_stream_id, "Accept": "application/json"}
-        async with self._masters.request("POST", address, PATH, SILENCE_MAX_SECONDS, json=body, headers=headers) as response:
+        async with self.masters.request("POST", address, PATH, SILENCE_MAX_SECONDS, json=body, headers=headers) as response:
             if response.status in (400, 401, 403):
                 raise MesarchError(f"the masters refuse the framework: {await describe(response)}")
             if response.status != 200:
@@ -244,4 +245,4 @@ class Session:
     async def _disconnect(self) -> None:
         self._subscriber.cancel()
         await asyncio.gather(self._subscriber, return_exceptions=True)
-        await self._masters.close()
+        await self.masters.close()

@@ -33,6 +33,18 @@ def _check_strings(name: str, values: Iterable[object]) -> None:
 
 
 @dataclass(frozen=True)
+class Size:
+    """The scalar resources of a task or an agent."""
+
+    cpus: float
+    mem: float
+    gpus: float
+
+    def contains(self, other: "Size") -> bool:
+        return self.cpus >= other.cpus and self.mem >= other.mem and self.gpus >= other.gpus
+
+
+@dataclass(frozen=True)
 class Prefer:
     """Delay scheduling: a task refuses all but these hosts for `wait` seconds, counted from the first room that it refuses.
 
@@ -121,6 +133,10 @@ class Task:
         """The size of the task's strings in JSON."""
         variables = [*self.env, *self.env.values(), *self.secret_env, *self.secret_env.values()]
         return len(json.dumps([self.name or "", self.image or "", *self._words(), *variables]))
+
+    @property
+    def size(self) -> Size:
+        return Size(self.cpus, self.mem, self.gpus)
 
     @property
     def amounts(self) -> dict[str, float]:
