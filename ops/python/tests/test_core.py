@@ -221,10 +221,17 @@ def test_an_unknown_task_needs_a_retry_if_its_launch_was_committed(before, prefi
 
 def test_a_task_that_stays_at_the_front_of_the_queue_causes_one_warning():
     core = Driver(Task("x", name="huge", cpus=99), Task("x")).core
-    warnings = [core.take_warnings(now) for now in [100, 129, 130, 200]]
+    warnings = [core.take_wait_warning(now) for now in [100, 129, 130, 200]]
     assert [bool(warning) for warning in warnings] == [False, False, True, False]
-    assert "huge (cpus 99," in warnings[2][0]
-    assert "`mesarch describe framework F1`" in warnings[2][0]
+    assert "huge (cpus 99," in warnings[2]
+    assert "`mesarch describe framework F1`" in warnings[2]
+
+
+def test_the_time_without_a_leader_is_no_wait_for_room():
+    driver = Driver(Task("x"))
+    driver.core.take_wait_warning(0)
+    driver.event("SUBSCRIBED")
+    assert [bool(driver.core.take_wait_warning(now)) for now in [100, 129, 130]] == [False, False, True]
 
 
 def requested_cpus(driver):
@@ -239,12 +246,12 @@ def test_only_tasks_that_fit_no_agent_are_passed_and_only_until_such_an_agent_jo
 
     core.set_agents({Size(8, 1000, 0), Size(4, 2000, 0)}, 2)
     assert requested_cpus(driver) == 4
-    (warning,) = core.take_warnings(2)
+    (warning,) = core.take_size_warnings()
     assert "huge (cpus 8, mem 2000 MB, gpus 0, ports 0) fits no agent" in warning
-    assert not core.take_warnings(3)
+    assert not core.take_size_warnings()
 
     core.submit(4, Task("x", name="late", gpus=1), 3)
-    assert "late" in core.take_warnings(3)[0]
+    assert "late" in core.take_size_warnings()[0]
 
     later = 2 + AGENTS_VALID_SECONDS
     assert [core.needs_agents(now) for now in [later - 1, later]] == [False, True]

@@ -123,3 +123,21 @@ def test_a_lost_task_runs_again_and_its_predecessor_is_killed_when_it_returns():
         assert process.exists()
         cluster.signal(agent, SIGCONT)
         wait_until(lambda: not process.exists())
+
+
+def test_a_pool_without_masters_names_them_and_not_a_lack_of_room(monkeypatch, caplog):
+    monkeypatch.setattr("mesarch._core.WARN_AFTER_SECONDS", 0)
+    monkeypatch.setattr("mesarch._session.OUTAGE_WARNING_SECONDS", 3)
+    with DevCluster("--masters=1") as cluster:
+        pool = Pool("alone", config=cluster.config())
+        monkeypatch.setattr(pool._session, "_timeout", 0.1)
+        try:
+            cluster.signal(pool.leader, SIGKILL)
+            wait_until(lambda: not Path("/proc", str(cluster.ready["pids"][pool.leader])).exists())
+            pool.submit(Task("true"))
+            wait_until(lambda: "cannot subscribe at a leading master" in caplog.text)
+        finally:
+            pool.close()
+
+    assert f"{pool.leader}: " in caplog.text
+    assert "no room" not in caplog.text

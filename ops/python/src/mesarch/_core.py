@@ -121,6 +121,11 @@ class PoolCore:
                 self._declared_info = None
                 self._reconcile_at = dict.fromkeys(self._attempts, now)
                 self._is_new_subscription = True
+
+                # The time without a leader is no wait for room.
+                if self._waiting:
+                    self._waiting[0].oldest_since = None
+                    self._waiting[0].has_warned = False
             case "OFFERS":
                 for offer in event["offers"]["offers"]:
                     self._offers[offer["id"]["value"]] = Offer(offer)
@@ -149,23 +154,27 @@ class PoolCore:
             self._check_size(submission)
         self._waiting.sort(key=Submission.position)
 
-    def take_warnings(self, now: float) -> list[str]:
-        """Returns warnings for the tasks that fit no agent, and for one that is first in line for long. No task causes the same twice."""
+    def take_size_warnings(self) -> list[str]:
+        """Returns a warning for each size of the tasks that were newly found to fit no agent."""
         warnings = [f"{_describe(task)} fits no agent; it waits for one, and later tasks pass it" for task in self._too_large.values()]
         self._too_large.clear()
+        return warnings
+
+    def take_wait_warning(self, now: float) -> str | None:
+        """Returns a warning if one task has been first in line for long. A task causes at most one in each subscription."""
         if not self._waiting:
-            return warnings
+            return None
 
         first = self._waiting[0]
         waited = self._time_at_front(now)
-        is_late = waited >= WARN_AFTER_SECONDS + (first.task.prefer.wait if first.task.prefer else 0)
-        if is_late and not first.has_warned and not first.is_too_large:
-            first.has_warned = True
-            warnings.append(
-                f"{_describe(first.task)} has found no room for {waited:.0f} s, and later tasks may wait behind it. "
-                f"See `mesarch describe framework {self._info['id']['value']}`"
-            )
-        return warnings
+        if first.has_warned or first.is_too_large or waited < WARN_AFTER_SECONDS + (first.task.prefer.wait if first.task.prefer else 0):
+            return None
+
+        first.has_warned = True
+        return (
+            f"{_describe(first.task)} has found no room for {waited:.0f} s, and later tasks may wait behind it. "
+            f"See `mesarch describe framework {self._info['id']['value']}`"
+        )
 
     def calls(self, now: float) -> list[Call]:
         """Returns the calls that are due. They must be sent in this order, and before those of the next invocation."""

@@ -95,7 +95,7 @@ class Masters:
             try:
                 advertised = await self._ask_for_leader(address)
                 is_new = other_than is None or advertised != other_than.advertised
-                if is_new and await self._leads(address):
+                if is_new and await self.leads(address):
                     return Leader(address, advertised)
                 self.problems[address] = f"it names the leader {advertised}"
             except DisconnectedError as error:
@@ -110,7 +110,7 @@ class Masters:
                 self._members = members.split(",")
             return response.headers["Location"].removeprefix("//")
 
-    async def _leads(self, address: str) -> bool:
+    async def leads(self, address: str) -> bool:
         async with self.request("GET", address, "/v1/leader", PROBE_TIMEOUT_SECONDS) as response:
             return response.status == 200
 

@@ -162,8 +162,13 @@ class Pool:
                 log.info("cannot list the agents: %s", error)
                 await asyncio.sleep(LIST_RETRY_SECONDS)
 
-            for warning in self._core.take_warnings(time.monotonic()):
+            for warning in self._core.take_size_warnings():
                 log.warning("%s", warning)
+
+            # Without a leader, room is not what the task lacks. The session then logs the cause.
+            warning_of_wait = self._core.take_wait_warning(time.monotonic())
+            if warning_of_wait and await self._session.has_leader():
+                log.warning("%s", warning_of_wait)
 
     def _report_ends(self) -> None:
         for number, result in self._core.take_ends().items():

@@ -28,6 +28,8 @@ CAPABILITIES = ["MULTI_ROLE", "PARTITION_AWARE", "RESERVATION_REFINEMENT", "TASK
 UNKNOWN_FRAMEWORK_MESSAGE = "Framework cannot be found"
 SILENCE_MAX_SECONDS = 45  # three heartbeats
 RETRY_PAUSE_SECONDS = 0.2
+# The time without a subscription after which the session logs a warning.
+OUTAGE_WARNING_SECONDS = 10
 # The session reads no further events while this many wait.
 EVENTS_MAX = 1024
 
@@ -102,6 +104,7 @@ class Session:
         self._next_stream_id = str(uuid.uuid4())
         self._events: asyncio.Queue[Json] = asyncio.Queue(EVENTS_MAX)
         self._has_subscribed = asyncio.Event()
+        self._outage_warning: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
         self.masters = Masters(self._config)
@@ -110,8 +113,7 @@ class Session:
             await asyncio.wait_for(race(self._has_subscribed.wait(), self._raise_failure()), self._timeout)
         except TimeoutError:
             await self._disconnect()
-            problems = "; ".join(f"{address}: {problem}" for address, problem in self.masters.problems.items())
-            raise MesarchError(f"cannot subscribe within {self._timeout} s; try `mesarch status`. {problems}") from None
+            raise MesarchError(f"cannot subscribe within {self._timeout} s; try `mesarch status`. {self._problems()}") from None
         except BaseException:
             await self._disconnect()
             raise
@@ -160,6 +162,15 @@ class Session:
             subscription.ended.set()
             raise
 
+    async def has_leader(self) -> bool:
+        """Returns true if the framework is subscribed, and its master confirms that it leads. A stream can outlast its master."""
+        if self._subscription.stream_id is None or self._subscription.ended.is_set():
+            return False
+        try:
+            return await self.masters.leads(self.leader)
+        except DisconnectedError:
+            return False
+
     async def _post(self, subscription: Subscription, kind: str, fields: Json) -> None:
         body = {"type": kind, "framework_id": self.info["id"], kind.lower(): fields}
         headers = {"Mesos-Stream-Id": subscription.stream_id}
@@ -187,8 +198,20 @@ class Session:
             finally:
                 subscription.ended.set()
 
+            if subscription.stream_id is not None:
+                self._outage_warning = asyncio.get_running_loop().call_later(OUTAGE_WARNING_SECONDS, self._warn_of_outage)
             if successor is None:
                 await asyncio.sleep(RETRY_PAUSE_SECONDS)
+
+    def _warn_of_outage(self) -> None:
+        log.warning("cannot subscribe at a leading master, so no task can start; still trying. %s", self._problems())
+
+    def _cancel_outage_warning(self) -> None:
+        if self._outage_warning:
+            self._outage_warning.cancel()
+
+    def _problems(self) -> str:
+        return "; ".join(f"{address}: {problem}" for address, problem in self.masters.problems.items())
 
     async def _read(self, subscription: Subscription) -> None:
         address = subscription.leader.address
@@ -229,6 +252,7 @@ class Session:
         subscription.stream_id = self._next_stream_id
         self._next_stream_id = str(uuid.uuid4())
         self._has_subscribed.set()
+        self._cancel_outage_warning()
         log.info("subscribed at %s", self.leader)
 
     async def _raise_failure(self) -> Any:
@@ -244,5 +268,6 @@ class Session:
 
     async def _disconnect(self) -> None:
         self._subscriber.cancel()
+        self._cancel_outage_warning()
         await asyncio.gather(self._subscriber, return_exceptions=True)
         await self.masters.close()
