@@ -128,3 +128,22 @@ def test_an_agent_cannot_pose_as_a_master(cluster):
 
     # On a busy machine, the timeout can come before the handshake.
     wait_until(lambda: "certificate" in refusal())
+
+
+@pytest.mark.parametrize(
+    ("token", "name", "old", "new", "expected"),
+    [
+        ("mesarch.old", "config.toml", "mesarch.old", "mesarch.new", "new"),
+        ("file://{here}/token", "token", "mesarch.old", "mesarch.new", "new"),
+        ("mesarch.old", "config.toml", "mesarch.old'\nmaster = 'a'", "mesarch.new'\nmaster = 'b'", "old"),
+        ("mesarch.old", "config.toml", "mesarch.old'", "mesarch.ne", "old"),
+    ],
+)
+def test_a_new_token_counts_only_in_a_valid_file_of_the_same_cluster(files, monkeypatch, token, name, old, new, expected):
+    Path("token").write_text("mesarch.old")
+    Path("config.toml").write_text(f"ca = 'ca.pem'\ntoken = '{token.format(**files)}'\nmaster = 'a'")
+    monkeypatch.setenv("MESARCH_CONFIG", "config.toml")
+    config = Config.find()
+
+    Path(name).write_text(Path(name).read_text().replace(old, new))
+    assert config.reloaded().authorization == f"Bearer mesarch.{expected}"

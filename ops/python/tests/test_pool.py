@@ -60,10 +60,25 @@ def test_cancelling_and_closing_kill_tasks(cluster):
 
 def test_futures_fail_when_the_user_is_removed(cluster):
     cluster.add_member("tim", "interns")
-    with Pool("removed", config=cluster.config("tim")) as pool:
+    with Pool("removed", config=cluster.config("tim"), failover_timeout=2) as pool:
         future = pool.submit(Task("true", cpus=10_000))
         cluster.run("user", "remove", "tim")
     assert isinstance(future.exception(), MesarchError)
+
+
+def test_a_pool_keeps_its_tasks_until_its_file_has_a_new_token(cluster, caplog):
+    caplog.set_level("INFO", "mesarch")
+    cluster.add_member("rita", "renewers", "--agent-network")
+    with Pool("renewed", config=cluster.config("rita"), failover_timeout=600) as pool:
+        future, process = start_endless(cluster, pool)
+        token = cluster.run("user", "reset", "rita").strip()
+        wait_until(lambda: future.done() or re.search("lost the leader .*: 401", caplog.text))
+
+        file = cluster.folder / "rita.toml"
+        file.write_text(re.sub(r"mesarch\.[\w.-]+", token, file.read_text()))
+        assert pool.submit(Task("true")).result(timeout=WAIT_SECONDS).ok
+        assert process.exists()
+        assert future.cancel()
 
 
 def test_a_call_that_overtakes_the_removal_of_the_framework_reports_the_removal(cluster, monkeypatch):

@@ -9,7 +9,7 @@ import ssl
 import stat
 import tomllib
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Any, Self
@@ -32,6 +32,7 @@ class Config:
     masters: list[str]
     tls: ssl.SSLContext | None = None
     authorization: str | None = field(default=None, repr=False)
+    _settings: Settings = field(default_factory=dict, repr=False, compare=False)
 
     @classmethod
     def find(cls, master: str | None = None) -> Self:
@@ -43,9 +44,40 @@ class Config:
         """
         try:
             masters, settings = _choose_cluster(master, _with_environment(_user_settings()))
-            return cls(masters, _tls(settings), _authorization(settings))
+            return cls(masters, _tls(settings), _authorization(settings), settings)
         except OSError as error:
             raise MesarchError(f"cannot use the configuration: {error}") from error
+
+    def reloaded(self) -> Self:
+        """Returns this configuration with the token that its file has now, or unchanged if the file cannot be used."""
+        if "token" not in self._settings:
+            return self
+
+        try:
+            return replace(self, authorization=_authorization(self._settings | {"token": _present_token(self._settings)}))
+        except (OSError, ValueError, MesarchError):
+            # Another program may be writing the file.
+            return self
+
+
+def _present_token(settings: Settings) -> str:
+    token: str = settings["token"]
+    if "token_origin" in settings:
+        present = _read(_regular_file(settings["token_origin"]))
+        # A file that names other masters by now has the token of another cluster.
+        if present.get("master") == settings.get("master"):
+            token = present.get("token", token)
+
+    if token.startswith("file://"):
+        _regular_file(Path(token.removeprefix("file://")))
+    return token
+
+
+def _regular_file(path: Path) -> Path:
+    """Refuses a pipe, because reading it again could block."""
+    if not path.is_file():
+        raise MesarchError(f"{path} is not a regular file")
+    return path
 
 
 def _user_settings() -> Settings:
@@ -78,6 +110,9 @@ def _read(path: Path) -> Settings:
             raise MesarchError(f"{path}: the key `{key}` is unknown or has the wrong type; the keys are {', '.join(KEYS)}")
         if key in ("ca", "master_keys") and PEM_MARK not in value:
             settings[key] = str(path.parent / value)
+
+    if "token" in settings:
+        settings["token_origin"] = path.absolute()
     return settings
 
 
@@ -166,6 +201,7 @@ def _with_environment(settings: Settings) -> Settings:
     # An empty token counts too: after a failed `$(mesarch login --print)`, the user of the file must not act.
     if "MESARCH_TOKEN" in os.environ:
         settings["token"] = os.environ["MESARCH_TOKEN"]
+        settings.pop("token_origin", None)
         settings.pop("master_keys", None)
 
     for key, variable in [("ca", "MESARCH_CA_FILE"), ("user", "MESARCH_USER"), ("master_keys", "MESARCH_MASTER_KEYS")]:

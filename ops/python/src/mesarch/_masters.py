@@ -34,9 +34,9 @@ class Masters:
 
     def __init__(self, config: Config) -> None:
         self.problems = dict.fromkeys(config.masters, "no answer")
-        self._config = config
+        self.config = config
         self._members: list[str] = []
-        self._http = aiohttp.ClientSession(headers={"Authorization": config.authorization} if config.authorization else {})
+        self._http = aiohttp.ClientSession()
 
     async def close(self) -> None:
         await self._http.close()
@@ -45,9 +45,11 @@ class Masters:
     async def request(self, method: str, address: str, path: str, timeout: float, **options: Any) -> AsyncIterator[aiohttp.ClientResponse]:
         """Sends a request. Raises `DisconnectedError` if the connection fails, or is silent for `timeout` seconds."""
         scheme = "http"
-        if self._config.tls:
+        if self.config.tls:
             scheme = "https"
-            options.update(ssl=self._config.tls, server_hostname=MASTER_NAME)
+            options.update(ssl=self.config.tls, server_hostname=MASTER_NAME)
+        if self.config.authorization:
+            options["headers"] = options.get("headers", {}) | {"Authorization": self.config.authorization}
         options.update(allow_redirects=False, timeout=aiohttp.ClientTimeout(connect=timeout, sock_read=timeout))
 
         try:
@@ -79,7 +81,7 @@ class Masters:
         probes: dict[str, asyncio.Task[Leader]] = {}
         try:
             while True:
-                for address in self._config.masters + self._members:
+                for address in self.config.masters + self._members:
                     if address not in probes:
                         probes[address] = asyncio.create_task(self._await_leadership(address, other_than))
 

@@ -8,11 +8,12 @@ import asyncio
 import getpass
 import json
 import logging
+import time
 import uuid
 from collections.abc import AsyncIterator, Coroutine
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any, Self, TypeVar
+from typing import Any, NoReturn, Self, TypeVar
 
 from ._caller import Caller, get_caller
 from ._config import Config
@@ -28,6 +29,8 @@ CAPABILITIES = ["MULTI_ROLE", "PARTITION_AWARE", "RESERVATION_REFINEMENT", "TASK
 UNKNOWN_FRAMEWORK_MESSAGE = "Framework cannot be found"
 SILENCE_MAX_SECONDS = 45  # three heartbeats
 RETRY_PAUSE_SECONDS = 0.2
+# The additional pause after a refused subscription, which the masters count as a failed login.
+REFUSAL_PAUSE_SECONDS = 1
 # The time without a subscription after which the session logs a warning.
 OUTAGE_WARNING_SECONDS = 10
 # The session reads no further events while this many wait.
@@ -104,6 +107,7 @@ class Session:
         self._next_stream_id = str(uuid.uuid4())
         self._events: asyncio.Queue[Json] = asyncio.Queue(EVENTS_MAX)
         self._has_subscribed = asyncio.Event()
+        self._refused_since: float | None = None
         self._outage_warning: asyncio.TimerHandle | None = None
 
     async def __aenter__(self) -> Self:
@@ -131,7 +135,7 @@ class Session:
         """Yields the events. An update is acknowledged when the next event is requested, and can arrive twice.
 
         After each SUBSCRIBED, earlier offers are invalid, and calls and updates may be lost: reconcile the tasks that have not ended.
-        Raises `MesarchError` if the masters remove or refuse the framework.
+        Raises `MesarchError` if the masters remove the framework, or refuse it for as long as its failover timeout.
         """
         while True:
             event = await race(self._events.get(), self._raise_failure())
@@ -215,6 +219,7 @@ class Session:
 
     async def _read(self, subscription: Subscription) -> None:
         address = subscription.leader.address
+        self.masters.config = self.masters.config.reloaded()
         if "roles" not in self.info:
             self._complete_info(await get_caller(self.masters, address) if self._config.authorization else Caller())
 
@@ -224,6 +229,8 @@ class Session:
         # The id stays the same until a subscription succeeds, so a repeated request creates no second framework.
         headers = {"Mesarch-Stream-Id": self._next_stream_id, "Accept": "application/json"}
         async with self.masters.request("POST", address, PATH, SILENCE_MAX_SECONDS, json=body, headers=headers) as response:
+            if response.status in (401, 403) and self._has_subscribed.is_set():
+                await self._raise_refusal(await describe(response))
             if response.status in (400, 401, 403):
                 raise MesarchError(f"the masters refuse the framework: {await describe(response)}")
             if response.status != 200:
@@ -239,6 +246,17 @@ class Session:
                         await self.call("SUPPRESS" if self._is_suppressed else "REVIVE")
                 await self._events.put(event)
 
+    async def _raise_refusal(self, refusal: str) -> NoReturn:
+        """Ends only this attempt while the tasks still run, because the user may yet renew the token."""
+        if self._refused_since is None:
+            self._refused_since = time.monotonic()
+        timeout = self.info["failover_timeout"]
+        if time.monotonic() - self._refused_since >= timeout:
+            raise MesarchError(f"the masters have refused the framework for its failover timeout of {timeout} s: {refusal}")
+
+        await asyncio.sleep(REFUSAL_PAUSE_SECONDS)
+        raise DisconnectedError(refusal)
+
     def _complete_info(self, caller: Caller) -> None:
         self.role = caller.choose_role(self._requested_role, self._preemptible)
         self.needs_own_network = caller.is_team_role(self.role) and not caller.may_run_privileged
@@ -252,6 +270,7 @@ class Session:
         subscription.stream_id = self._next_stream_id
         self._next_stream_id = str(uuid.uuid4())
         self._has_subscribed.set()
+        self._refused_since = None
         self._cancel_outage_warning()
         log.info("subscribed at %s", self.leader)
 
