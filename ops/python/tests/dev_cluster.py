@@ -2,13 +2,14 @@
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import tempfile
 import time
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from signal import SIGSTOP
+from signal import SIGKILL, SIGSTOP
 from unittest.mock import patch
 
 from mesarch import Config
@@ -74,6 +75,27 @@ class DevCluster:
         # One thread receives the signal. The others still answer requests until that thread gets a CPU.
         if number == SIGSTOP:
             wait_until(lambda: is_stopped(pid))
+
+    @contextmanager
+    def rebooted_agent(self, task_pid):
+        """Kills the only agent, and then a task and its executor. Runs the agent again as if its machine had booted."""
+        (address,) = self.ready["agents"]
+        process = Path("/proc", str(self.ready["pids"][address]))
+        words = [word for word in (process / "cmdline").read_text().split("\0")[:-1] if not word.startswith("--exit-with-parent")]
+        executor_pid = int(re.search(r"PPid:\s*(\d+)", Path(f"/proc/{task_pid}/status").read_text())[1])
+
+        self.signal(address, SIGKILL)
+        wait_until(lambda: not process.exists())
+        for pid in [executor_pid, task_pid]:
+            with suppress(ProcessLookupError):
+                os.kill(pid, SIGKILL)
+        Path(self.ready["dir"], "agent-1/meta/boot_id").write_text("an earlier boot")
+
+        with subprocess.Popen(words, env=self._env) as agent:
+            try:
+                yield
+            finally:
+                agent.terminate()
 
     def new_file(self):
         """Returns an empty file that all tasks can write."""

@@ -1,10 +1,16 @@
 """The decisions of a pool, in virtual time."""
 
+import json
+from pathlib import Path
+
 import pytest
 
 from mesarch import Prefer, Task
 from mesarch._core import AGENTS_VALID_SECONDS, LOOKAHEAD_MAX, PASSES_MAX, REPEAT_SECONDS, PoolCore
 from mesarch._task import Size
+
+# Updates of a real cluster, without their ids and times. The tests of the Rust pool read the same file.
+RECORDED_ENDS = json.loads(Path(__file__).with_name("recorded_ends.json").read_text())
 
 
 def scalar(name, value, **fields):
@@ -38,8 +44,8 @@ class Driver:
         self.offer(**offer)
         return list(self.launches())
 
-    def update(self, task_id, state, reason="", message=""):
-        status = {"task_id": {"value": task_id}, "state": f"TASK_{state}", "reason": f"REASON_{reason}", "message": message}
+    def update(self, task_id, state, reason=""):
+        status = {"task_id": {"value": task_id}, "state": f"TASK_{state}", "reason": f"REASON_{reason}"}
         self.event("UPDATE", status=status)
 
 
@@ -66,49 +72,23 @@ def test_a_withdrawn_offer_is_not_used(event):
     assert not driver.launches()
 
 
-@pytest.mark.parametrize(
-    ("before", "state", "reason", "runs_again"),
-    [
-        ("STAGING", "DROPPED", "INVALID_OFFERS", True),
-        ("STAGING", "GONE", "RECONCILIATION", False),
-        ("RUNNING", "GONE", "CONTAINER_PREEMPTED", True),
-        ("RUNNING", "GONE", "RECONCILIATION", False),
-        ("STAGING", "GONE", "AGENT_RESTARTED", False),
-        ("STAGING", "UNREACHABLE", "RECONCILIATION", False),
-        ("STAGING", "UNKNOWN", "RECONCILIATION", False),
-    ],
-)
-def test_without_retries_only_unstarted_and_preempted_tasks_run_again(before, state, reason, runs_again):
-    driver = Driver(Task("x"))
-    driver.launch()
-    driver.update("t-0-1", before)
-    for _ in range(2):
-        driver.update("t-0-1", state, reason)
+@pytest.mark.parametrize("retries", [0, 1])
+@pytest.mark.parametrize("case", RECORDED_ENDS, ids=lambda case: case["task"])
+def test_the_cause_of_an_end_decides_whether_a_task_runs_again(case, retries):
+    driver = Driver(Task("x", retries=retries))
+    free_repetitions = case["end"] in ("no_start", "preemption")
+    expected_attempts = 3 if free_repetitions else {"program": 1, "machine": 1 + retries}[case["end"]]
 
-    assert driver.launch(cpus=2) == (["t-0-2"] if runs_again else [])
-    assert bool(driver.core.take_ends()) != runs_again
+    for attempt in range(1, expected_attempts + 1):
+        assert not driver.core.take_ends()
+        assert driver.launch(cpus=2) == [f"t-0-{attempt}"]
+        # An update can arrive twice.
+        for update in [*case["updates"], case["updates"][-1]]:
+            driver.event("UPDATE", status=update | {"task_id": {"value": f"t-0-{attempt}"}})
 
-
-@pytest.mark.parametrize("loss", [["UNREACHABLE"], ["KILLED", "AGENT_DRAINING"]])
-def test_retries_are_for_lost_tasks_and_not_for_failed_ones(loss):
-    driver = Driver(*[Task("x", retries=1)] * 2)
-    driver.launch(cpus=2)
-    driver.update("t-0-1", *loss)
-    driver.update("t-1-1", "FAILED", message="Command exited with status 3")
-    assert driver.launch(cpus=2) == ["t-0-2"]
-    driver.update("t-0-2", "GONE")
-
-    ends = {number: (end.state, end.exit_code, end.attempts) for number, end in driver.core.take_ends().items()}
-    assert ends == {0: ("gone", None, 2), 1: ("failed", 3, 1)}
-
-
-def test_an_answer_to_reconcile_does_not_hide_a_preemption():
-    driver = Driver(Task("x"))
-    driver.launch()
-    driver.update("t-0-1", "RUNNING")
-    driver.update("t-0-1", "GONE", "RECONCILIATION", "Reconciliation: Latest task state")
-    driver.update("t-0-1", "GONE", "CONTAINER_PREEMPTED")
-    assert driver.launch() == ["t-0-2"]
+    ends = [(end.message, end.exit_code) for end in driver.core.take_ends().values()]
+    assert ends == ([] if free_repetitions else [(case["updates"][-1]["message"], case["exit_code"])])
+    assert bool(driver.launch()) == free_repetitions
 
 
 def test_a_given_up_attempt_is_killed_when_it_returns():
@@ -204,19 +184,6 @@ def test_local_tasks_do_not_starve_a_task_whose_host_is_dead():
 def test_an_invalid_task_names_its_field(fields):
     with pytest.raises(ValueError, match=f"{next(iter(fields))} must be at least"):
         Task("x", **fields)
-
-
-@pytest.mark.parametrize(
-    ("before", "prefix", "runs_again"),
-    [(None, "Reconciliation: ", True), (None, "", False), ("STAGING", "Reconciliation: ", False), ("FAILED", "Reconciliation: ", False)],
-)
-def test_an_unknown_task_needs_a_retry_if_its_launch_was_committed(before, prefix, runs_again):
-    driver = Driver(Task("x"))
-    driver.launch()
-    if before:
-        driver.update("t-0-1", before, "RECONCILIATION", "Reconciliation: Latest task state")
-    driver.update("t-0-1", "GONE", "RECONCILIATION", f"{prefix}Task is unknown to the agent")
-    assert bool(driver.launch()) == runs_again
 
 
 def test_a_task_that_stays_at_the_front_of_the_queue_causes_one_warning():

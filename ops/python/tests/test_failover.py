@@ -141,3 +141,11 @@ def test_a_pool_without_masters_names_them_and_not_a_lack_of_room(monkeypatch, c
 
     assert f"{pool.leader}: " in caplog.text
     assert "no room" not in caplog.text
+
+
+def test_a_task_with_a_retry_runs_again_after_a_reboot():
+    with DevCluster("--masters=1") as cluster, Pool("reboot", config=cluster.config()) as pool:
+        file = cluster.new_file()
+        future = pool.submit(Task(f"if [ ! -s {file} ]; then echo $$ >{file}; exec sleep 600; fi", retries=1))
+        with cluster.rebooted_agent(int(wait_until(file.read_text))):
+            assert future.result().ok

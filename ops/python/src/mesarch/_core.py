@@ -10,15 +10,12 @@ import re
 from dataclasses import dataclass
 from itertools import islice
 
+from ._ends import End, end_of
 from ._offer import Offer
 from ._task import Json, Size, Task, TaskResult
 
 Call = tuple[str, Json]
 
-ENDED_STATES = {"TASK_FINISHED", "TASK_FAILED", "TASK_KILLED", "TASK_ERROR"}
-LOST_STATES = {"TASK_DROPPED", "TASK_LOST", "TASK_UNREACHABLE", "TASK_GONE", "TASK_GONE_BY_OPERATOR", "TASK_UNKNOWN"}
-KNOWN_TASK_MESSAGE = "Reconciliation: Latest task state"
-UNKNOWN_TASK_MESSAGE = "Reconciliation: Task is unknown to the agent"
 # The time at the front of the queue after which a task causes a warning.
 WARN_AFTER_SECONDS = 30
 # The time at the front of the queue after which the pool checks whether any agent is large enough for a task.
@@ -202,38 +199,33 @@ class PoolCore:
 
     def _update(self, status: Json, now: float) -> None:
         task_id = status["task_id"]["value"]
-
-        # An answer to RECONCILE can overtake the final update, which alone has the reason and the exit code.
-        if status["state"] in ("TASK_FAILED", "TASK_KILLED", "TASK_GONE") and status.get("message") == KNOWN_TASK_MESSAGE:
-            if task_id in self._attempts:
-                self._attempts[task_id].is_confirmed = True
+        attempt = self._attempts.get(task_id)
+        end = end_of(status, is_confirmed=attempt is not None and attempt.is_confirmed)
+        if attempt:
+            attempt.is_confirmed = True
+        if end is End.PENDING:
             return
 
         self._reconcile_at.pop(task_id, None)
-
-        if status["state"] not in ENDED_STATES | LOST_STATES:
-            if task_id not in self._attempts:
+        if end is None:
+            if attempt is None:
                 # The attempt was given up, and its agent has returned.
                 self._kill_at.setdefault(task_id, now)
-            else:
-                self._attempts[task_id].is_confirmed = True
             return
 
         is_cancelled = self._kill_at.pop(task_id, None) is not None
-        attempt = self._attempts.pop(task_id, None)
         if attempt is None:
             return
 
+        del self._attempts[task_id]
         submission = attempt.submission
-        is_drained = status["state"] == "TASK_KILLED" and status.get("reason") == "REASON_AGENT_DRAINING"
-        if (status["state"] in LOST_STATES or is_drained) and not is_cancelled:
-            if _uses_retry(attempt, status):
-                submission.losses += 1
-            if submission.losses <= submission.task.retries:
-                submission.ready_at = now + RELAUNCH_PAUSE_SECONDS
-                self._enqueue(submission, now)
-                return
-        self._ends[submission.number] = _result(attempt, status)
+        if end is End.MACHINE:
+            submission.losses += 1
+        if end is End.PROGRAM or is_cancelled or submission.losses > submission.task.retries:
+            self._ends[submission.number] = _result(attempt, status)
+        else:
+            submission.ready_at = now + RELAUNCH_PAUSE_SECONDS
+            self._enqueue(submission, now)
 
     def _reconcile(self, now: float) -> list[Call]:
         calls: list[Call] = []
@@ -351,19 +343,11 @@ def _answer(offer: Offer) -> Call:
     return "ACCEPT", {"offer_ids": [offer.id], "operations": [launch], "filters": {"refuse_seconds": 0}}
 
 
-def _uses_retry(attempt: Attempt, status: Json) -> bool:
-    """Returns false if a lost attempt was preempted, or has provably never started."""
-    if status["state"] == "TASK_DROPPED" or status.get("reason") == "REASON_CONTAINER_PREEMPTED":
-        return False
-
-    # A registered agent keeps a task until its updates are acknowledged. If we have seen none, it has never had the task.
-    return attempt.is_confirmed or status.get("message") != UNKNOWN_TASK_MESSAGE
-
-
 def _result(attempt: Attempt, status: Json) -> TaskResult:
     state = status["state"].removeprefix("TASK_").lower()
     message = status.get("message", "")
     exit_code = 0 if state == "finished" else None
-    if exited := re.search(r"exited with status (\d+)", message):
+    # Mesos' API has no field for the exit status.
+    if exited := re.match(r"(?:Command|Container) exited with status (\d+)", message):
         exit_code = int(exited[1])
     return TaskResult(state, message, exit_code, attempt.hostname, status["task_id"]["value"], attempt.submission.attempts)

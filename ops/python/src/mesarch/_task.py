@@ -77,7 +77,7 @@ class Task:
         secret_env: Environment variables that the masters encrypt, and that no response shows.
         image: A Docker image in which the command runs.
         runtime: The runtime of the image. With `runc`, the task needs no Docker Engine, and uses the network of its agent.
-        retries: The number of further attempts if the task's agent is lost or drained. A lost attempt may still run.
+        retries: The number of further attempts if the task's machine reboots, is lost or is drained. A lost attempt may still run.
         prefer: The hosts on which the task should run.
     """
 
