@@ -1,6 +1,7 @@
 """Runs a `PoolCore` and its session in a thread, and reports the results through futures."""
 
 import asyncio
+import atexit
 import copy
 import dataclasses
 import itertools
@@ -8,9 +9,9 @@ import secrets
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
-from typing import Self
+from typing import Any, Self
 
 from ._config import Config
 from ._core import PoolCore
@@ -24,11 +25,24 @@ TICK_SECONDS = 0.5
 LIST_RETRY_SECONDS = 5
 
 
+class _LookupExecutor(ThreadPoolExecutor):
+    """Runs the DNS lookups of a pool. Python stops all executors at its exit, but the pool still needs new connections then."""
+
+    def submit(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Future[Any]:
+        with suppress(RuntimeError):
+            return super().submit(function, *arguments, **keywords)
+
+        future: Future[Any] = Future()
+        future.set_result(function(*arguments, **keywords))
+        return future
+
+
 class Pool:
     """A framework that runs the submitted tasks, the oldest first. All threads may use it.
 
     The constructor has the arguments of `Session`, and raises `MesarchError` if it cannot subscribe. The end of a `with` block waits
-    for all tasks, and closes the pool. After an exception, such as Ctrl-C, it closes the pool at once.
+    for all tasks, and closes the pool. After an exception, such as Ctrl-C, it closes the pool at once. Without `with`, the end of the
+    program waits, except for the tasks that daemon threads have submitted.
 
     A failover of the masters never repeats a task. A task starts again only if it was preempted, or as one of its `retries`.
     """
@@ -48,16 +62,18 @@ class Pool:
         self._numbers = itertools.count()
         self._changed = asyncio.Event()
         self._closing = asyncio.Event()
-        # Guards `_futures` and `_failure`. Only the pool's thread uses the core and the events.
+        # Guards `_futures`, `_awaited_at_exit` and `_failure`. Only the pool's thread uses the core and the events.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
         self._futures: dict[int, Future[TaskResult]] = {}
+        self._awaited_at_exit: set[int] = set()
         self._failure: Exception | None = None
 
         started: Future[None] = Future()
         self._thread = threading.Thread(target=lambda: asyncio.run(self._run(started)), name="mesarch-pool", daemon=True)
         self._thread.start()
         started.result()
+        atexit.register(self._finish_at_exit)
 
     @property
     def leader(self) -> str:
@@ -82,6 +98,10 @@ class Pool:
                 raise self._failure
             number = next(self._numbers)
             self._futures[number] = future
+            # Python waits for no work of daemon threads, such as the endless workers of Dask. Callbacks continue awaited work.
+            thread = threading.current_thread()
+            if not thread.daemon or thread is self._thread:
+                self._awaited_at_exit.add(number)
 
         self._in_thread(lambda: self._core.submit(number, task, time.monotonic()))
         future.add_done_callback(lambda _: self._kill_if_cancelled(number, future))
@@ -89,6 +109,7 @@ class Pool:
 
     def close(self) -> None:
         """Removes the framework, which kills its tasks."""
+        atexit.unregister(self._finish_at_exit)
         self._in_thread(self._closing.set)
         # Callbacks run in the thread of the pool.
         if threading.current_thread() is not self._thread:
@@ -105,6 +126,18 @@ class Pool:
         finally:
             self.close()
 
+    def _finish_at_exit(self) -> None:
+        try:
+            with self._lock:
+                self._progress.wait_for(lambda: self._failure or not self._awaited_at_exit)
+        except KeyboardInterrupt:
+            self.close()
+            raise
+
+        # The owner of the remaining tasks may close the pool in an exit handler of its own.
+        if not self._futures:
+            self.close()
+
     def _kill_if_cancelled(self, number: int, future: Future[TaskResult]) -> None:
         if future.cancelled():
             self._in_thread(lambda: self._core.cancel(number, time.monotonic()))
@@ -117,6 +150,7 @@ class Pool:
 
     async def _run(self, started: Future[None]) -> None:
         self._loop = asyncio.get_running_loop()
+        self._loop.set_default_executor(_LookupExecutor())
         failure: Exception = MesarchError("the pool is closed")
         try:
             async with self._session as session:
@@ -181,4 +215,5 @@ class Pool:
             # The pool must not look idle before the callbacks have submitted their tasks.
             with self._lock:
                 del self._futures[number]
+                self._awaited_at_exit.discard(number)
                 self._progress.notify_all()
