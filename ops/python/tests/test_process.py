@@ -4,13 +4,18 @@ import subprocess
 import sys
 import tomllib
 
-from dev_cluster import WAIT_SECONDS
+from dev_cluster import WAIT_SECONDS, wait_until
 
 IMPORTS = "import os, sys, threading, time\nfrom mesarch import MesarchError, Pool, Task\n"
 
 
+def python(text):
+    # Newer versions warn of each fork in a process with threads.
+    return [sys.executable, "-W", "ignore::DeprecationWarning", "-c", IMPORTS + text]
+
+
 def run_program(text):
-    ended = subprocess.run([sys.executable, "-c", IMPORTS + text], capture_output=True, text=True, timeout=2 * WAIT_SECONDS)
+    ended = subprocess.run(python(text), capture_output=True, text=True, timeout=2 * WAIT_SECONDS)
     assert (ended.returncode, ended.stderr) == (0, "")
     return ended.stdout
 
@@ -40,3 +45,36 @@ thread.start()
 thread.join()
 """)
     assert output == "False\n"
+
+
+def test_a_forked_child_gets_errors_and_leaves_the_pool_of_its_parent_alone(cluster):
+    output = run_program("""
+with Pool("parent") as pool:
+    endless = pool.submit(Task("sleep 600"))
+    if os.fork() == 0:
+        for use in [lambda: pool.submit(Task("true")), lambda: endless.result(60)]:
+            try:
+                use()
+            except MesarchError as error:
+                print(str(error).split("; ")[1])
+        with Pool("child") as own:
+            print(own.submit(Task("true")).result().state)
+        sys.exit()
+
+    os.wait()
+    print(pool.submit(Task("true")).result().state, endless.cancel())
+""")
+    assert output == "a forked child must create its own pool\n" * 2 + "finished\nfinished True\n"
+
+
+def test_a_forked_child_does_not_hide_the_death_of_its_parent(cluster):
+    program = """
+pool = Pool("orphaned", failover_timeout=1)
+if os.fork() == 0:
+    sys.stdin.read()
+os._exit(0)
+"""
+    # The child lives until the end of the block closes its input.
+    with subprocess.Popen(python(program), stdin=subprocess.PIPE) as parent:
+        assert parent.wait(WAIT_SECONDS) == 0
+        wait_until(lambda: "orphaned" not in [framework["name"] for framework in cluster.get("frameworks")])

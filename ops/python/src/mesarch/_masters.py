@@ -1,10 +1,13 @@
 """Sends requests to the masters, and finds their leader."""
 
 import asyncio
+import os
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
+from weakref import WeakSet
 
 import aiohttp
 
@@ -19,6 +22,24 @@ PROBE_TIMEOUT_SECONDS = 5
 LIST_TIMEOUT_SECONDS = 30
 # The states of the agents that take tasks, or that may soon do so again without an operator.
 USABLE_AGENT_STATES = {"active", "full", "unresponsive", "disconnected"}
+
+_sockets: WeakSet[socket.socket] = WeakSet()
+
+
+def _new_socket(address_info: aiohttp.AddrInfoType) -> socket.socket:
+    family, kind, protocol, _, _ = address_info
+    new = socket.socket(family, kind, protocol)
+    _sockets.add(new)
+    return new
+
+
+def _release_sockets() -> None:
+    """Keeps a forked child from holding a subscription open, which would hide the death of its parent from the masters."""
+    for inherited in _sockets:
+        inherited.close()
+
+
+os.register_at_fork(after_in_child=_release_sockets)
 
 
 @dataclass(frozen=True)
@@ -36,7 +57,7 @@ class Masters:
         self.problems = dict.fromkeys(config.masters, "no answer")
         self.config = config
         self._members: list[str] = []
-        self._http = aiohttp.ClientSession()
+        self._http = aiohttp.ClientSession(connector=aiohttp.TCPConnector(socket_factory=_new_socket))
 
     async def close(self) -> None:
         await self._http.close()

@@ -5,7 +5,9 @@ import atexit
 import copy
 import dataclasses
 import itertools
+import os
 import secrets
+import selectors
 import threading
 import time
 from collections.abc import Callable
@@ -37,6 +39,30 @@ class _LookupExecutor(ThreadPoolExecutor):
         return future
 
 
+def _check_process(owner: int) -> None:
+    """Refuses a forked child, which lacks the pool's thread. Call this before taking a lock: that thread may have held it."""
+    if os.getpid() != owner:
+        raise MesarchError(f"the pool belongs to the process {owner}; a forked child must create its own pool")
+
+
+class _TaskFuture(Future[TaskResult]):
+    """A future that raises an error in a forked child instead of waiting for ever."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._pid = os.getpid()
+
+    def result(self, timeout: float | None = None) -> TaskResult:
+        if not self.done():
+            _check_process(self._pid)
+        return super().result(timeout)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        if not self.done():
+            _check_process(self._pid)
+        return super().exception(timeout)
+
+
 class Pool:
     """A framework that runs the submitted tasks, the oldest first. All threads may use it.
 
@@ -59,6 +85,7 @@ class Pool:
     ) -> None:
         self._session = Session(name, role=role, preemptible=preemptible, config=config, timeout=timeout, failover_timeout=failover_timeout)
         self._name = name
+        self._pid = os.getpid()
         self._numbers = itertools.count()
         self._changed = asyncio.Event()
         self._closing = asyncio.Event()
@@ -70,7 +97,7 @@ class Pool:
         self._failure: Exception | None = None
 
         started: Future[None] = Future()
-        self._thread = threading.Thread(target=lambda: asyncio.run(self._run(started)), name="mesarch-pool", daemon=True)
+        self._thread = threading.Thread(target=self._run_loop, args=[started], name="mesarch-pool", daemon=True)
         self._thread.start()
         started.result()
         atexit.register(self._finish_at_exit)
@@ -85,6 +112,7 @@ class Pool:
 
         A failed task has a result too. The future raises `MesarchError` only if the pool ends first. Its callbacks must not block.
         """
+        _check_process(self._pid)
         if not isinstance(task, Task):
             raise TypeError(f"task must be a Task, but is of type {type(task).__name__}")
 
@@ -92,7 +120,7 @@ class Pool:
         task = dataclasses.replace(
             task, name=task.name or self._name, command=copy.copy(task.command), env=dict(task.env), secret_env=dict(task.secret_env)
         )
-        future: Future[TaskResult] = Future()
+        future = _TaskFuture()
         with self._lock:
             if self._failure:
                 raise self._failure
@@ -108,7 +136,7 @@ class Pool:
         return future
 
     def close(self) -> None:
-        """Removes the framework, which kills its tasks."""
+        """Removes the framework, which kills its tasks. Does nothing in a forked child."""
         atexit.unregister(self._finish_at_exit)
         self._in_thread(self._closing.set)
         # Callbacks run in the thread of the pool.
@@ -120,13 +148,19 @@ class Pool:
 
     def __exit__(self, exception_type: object, *_: object) -> None:
         try:
-            if exception_type is None:
+            if exception_type is None and not self._is_inherited():
                 with self._lock:
                     self._progress.wait_for(lambda: self._failure or not self._futures)
         finally:
             self.close()
 
+    def _is_inherited(self) -> bool:
+        return os.getpid() != self._pid
+
     def _finish_at_exit(self) -> None:
+        if self._is_inherited():
+            return
+
         try:
             with self._lock:
                 self._progress.wait_for(lambda: self._failure or not self._awaited_at_exit)
@@ -143,10 +177,18 @@ class Pool:
             self._in_thread(lambda: self._core.cancel(number, time.monotonic()))
 
     def _in_thread(self, change: Callable[[], None]) -> None:
+        if self._is_inherited():
+            return
+
         with self._lock:
             if not self._failure:
                 self._loop.call_soon_threadsafe(change)
                 self._loop.call_soon_threadsafe(self._changed.set)
+
+    def _run_loop(self, started: Future[None]) -> None:
+        # A forked child would share an epoll instance, and could remove this loop's descriptors from it.
+        with asyncio.Runner(loop_factory=lambda: asyncio.SelectorEventLoop(selectors.PollSelector())) as runner:
+            runner.run(self._run(started))
 
     async def _run(self, started: Future[None]) -> None:
         self._loop = asyncio.get_running_loop()
