@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import pickle
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -30,6 +31,31 @@ def test_results_have_exit_codes_and_tasks_get_their_variables(cluster):
     assert (failed.result().state, failed.result().exit_code) == ("failed", 3)
 
 
+def test_a_result_gives_its_output_only_to_its_team(cluster):
+    with Pool("output", config=cluster.config("bob")) as pool:
+        result = pool.submit(Task("echo rotated >stdout.1; echo out; echo err >&2")).result()
+    assert (result.output(), result.output("stderr")) == (b"rotated\nout\n", b"err\n")
+
+    # A stored result has no credential, and the configuration of this test is that of another team.
+    with pytest.raises(MesarchError, match="403"):
+        pickle.loads(pickle.dumps(result)).output()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_a_result_gives_its_output_after_the_masters_and_its_agent_have_forgotten_the_task():
+    with DevCluster("--secure", "--masters=1") as cluster:
+        cluster.add_member("ann", "lab", "--agent-network")
+        with Pool("many", config=cluster.config("ann")) as pool:
+            first = pool.submit(Task("echo first")).result()
+            # Both remember 1,000 tasks.
+            for _ in range(1200):
+                pool.submit(Task("true", cpus=0.25, mem=32))
+
+        assert first.task_id not in cluster.run("get", "tasks", "--all")
+        assert first.output() == b"first\n"
+
+
 def test_a_member_without_permissions_learns_what_is_missing(cluster):
     config = cluster.config("eve")
     with pytest.raises(MesarchError, match="guests/preemptible"):
@@ -39,6 +65,8 @@ def test_a_member_without_permissions_learns_what_is_missing(cluster):
         result = pool.submit(Task("true")).result()
     assert result.state == "error"
     assert "--agent-network" in result.message
+    with pytest.raises(MesarchError, match="the task has not started"):
+        result.output()
 
 
 def test_cancelling_and_closing_kill_tasks(cluster):

@@ -69,6 +69,7 @@ class Attempt:
     submission: Submission
     agent_id: Json
     hostname: str
+    agent_address: str
     # True if an update has shown that the launch was committed.
     is_confirmed: bool = False
 
@@ -222,7 +223,7 @@ class PoolCore:
         if end is End.MACHINE:
             submission.losses += 1
         if end is End.PROGRAM or is_cancelled or submission.losses > submission.task.retries:
-            self._ends[submission.number] = _result(attempt, status)
+            self._ends[submission.number] = _result(attempt, status, self._info["id"]["value"])
         else:
             submission.ready_at = now + RELAUNCH_PAUSE_SECONDS
             self._enqueue(submission, now)
@@ -297,7 +298,7 @@ class PoolCore:
         submission.first_refusal_at = None
         submission.oldest_since = None
         task_id = f"{self._prefix}-{submission.number}-{submission.attempts}"
-        self._attempts[task_id] = Attempt(submission, offer.agent_id, offer.hostname)
+        self._attempts[task_id] = Attempt(submission, offer.agent_id, offer.hostname, offer.agent_address)
         offer.add(submission.task, task_id, self._needs_own_network)
 
     def _declare_demand(self, now: float) -> list[Call]:
@@ -343,11 +344,14 @@ def _answer(offer: Offer) -> Call:
     return "ACCEPT", {"offer_ids": [offer.id], "operations": [launch], "filters": {"refuse_seconds": 0}}
 
 
-def _result(attempt: Attempt, status: Json) -> TaskResult:
+def _result(attempt: Attempt, status: Json, framework_id: str) -> TaskResult:
     state = status["state"].removeprefix("TASK_").lower()
     message = status.get("message", "")
     exit_code = 0 if state == "finished" else None
     # Mesos' API has no field for the exit status.
     if exited := re.match(r"(?:Command|Container) exited with status (\d+)", message):
         exit_code = int(exited[1])
-    return TaskResult(state, message, exit_code, attempt.hostname, status["task_id"]["value"], attempt.submission.attempts)
+
+    task_id = status["task_id"]["value"]
+    sandbox = f"/frameworks/{framework_id}/executors/{task_id}/runs/latest"
+    return TaskResult(state, message, exit_code, attempt.hostname, task_id, attempt.submission.attempts, attempt.agent_address, sandbox)

@@ -12,6 +12,7 @@ LAUNCHES_MAX = 100
 LAUNCH_BYTES_MAX = 2**20
 # The masters round amounts to this many decimal places.
 DECIMALS = 3
+AGENT_PORT_DEFAULT = 5051
 
 
 class Offer:
@@ -23,7 +24,10 @@ class Offer:
         self.hostname: str = offer["hostname"]
         self.launches: list[Json] = []
         self._launch_bytes = 0
-        self._address: str = offer.get("url", {}).get("address", {}).get("ip", self.hostname)
+        address = offer.get("url", {}).get("address", {})
+        self._address: str = address.get("ip", self.hostname)
+        host = f"[{self._address}]" if ":" in self._address else self._address
+        self.agent_address = f"{host}:{address.get('port', AGENT_PORT_DEFAULT)}"
         self._free: list[Json] = copy.deepcopy(offer["resources"])
 
     def fits(self, task: Task) -> bool:

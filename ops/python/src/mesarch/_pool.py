@@ -252,6 +252,7 @@ class Pool:
                 future = self._futures[number]
             # The future stays pending until now, because a running future cannot be cancelled.
             if future.set_running_or_notify_cancel() and result:
+                result._bind(self._session.masters.config)
                 future.set_result(result)
 
             # The pool must not look idle before the callbacks have submitted their tasks.

@@ -2,8 +2,11 @@
 
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Any, Literal
+
+from ._config import Config
+from ._output import read_output
 
 Json = dict[str, Any]
 
@@ -154,6 +157,8 @@ class TaskResult:
         exit_code: The exit status of the program, or `None` if it did not exit by itself.
         task_id: The id for commands such as `mesarch logs`.
         attempts: The number of launches, including those that never started.
+        agent_address: The agent of the last attempt, as `host:port`.
+        sandbox: The name of the attempt's directory in the agent's API.
     """
 
     state: str
@@ -162,6 +167,26 @@ class TaskResult:
     hostname: str
     task_id: str
     attempts: int
+    agent_address: str = field(repr=False)
+    sandbox: str = field(repr=False)
+
+    def _bind(self, config: Config) -> None:
+        """Sets the configuration for `output`. It is no field, so that a stored result has no credential."""
+        object.__setattr__(self, "_config", config)
+
+    def __getstate__(self) -> Json:
+        return asdict(self)
+
+    def output(self, stream: Literal["stdout", "stderr"] = "stdout") -> bytes:
+        """Reads the task's output from its agent, also after the pool has ended.
+
+        Raises `MesarchError` if the agent cannot be reached or has deleted the sandbox. An unpickled result uses `Config.find()`.
+        """
+        if stream not in ("stdout", "stderr"):
+            raise ValueError(f"stream must be 'stdout' or 'stderr', but is {stream!r}")
+
+        config: Config = getattr(self, "_config", None) or Config.find()
+        return read_output(config.reloaded(), self.agent_address, f"{self.sandbox}/{stream}")
 
     @property
     def ok(self) -> bool:
