@@ -106,3 +106,39 @@ async fn a_preempted_task_runs_again_until_it_is_cancelled() -> Result<()> {
     })
     .await
 }
+
+mod long {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "long"]
+    async fn a_job_that_lasts_ten_times_its_wait_stays_near_its_data() -> Result<()> {
+        const TASKS_PER_HOST: usize = 100;
+        let mut settings =
+            Settings { agent_flags: vec!["--resources=cpus:1;mem:512".to_owned()], ..Settings::default() };
+        for agent in ["agent-1", "agent-2", "agent-3"] {
+            settings.node_flags.push((agent.to_owned(), format!("--hostname={agent}.localhost")));
+        }
+        let cluster = Cluster::start(1, 3, settings).await?;
+        let pool = Pool::connect(options(&cluster)).await?;
+
+        // Each host runs its tasks one after another. The third agent has no data, and is always on offer.
+        let mut handles = Vec::new();
+        for host in ["agent-1.localhost", "agent-2.localhost"] {
+            for _ in 0..TASKS_PER_HOST {
+                handles.push((
+                    host,
+                    pool.submit(Task::shell("sleep 1").prefer([host], Duration::from_secs(10)))?,
+                ));
+            }
+        }
+
+        let mut local = 0;
+        for (host, handle) in &handles {
+            local += usize::from(result(handle).await?.hostname.as_deref() == Some(host));
+        }
+        println!("{local} of {} tasks were local", handles.len());
+        ensure!(local * 100 >= handles.len() * 95);
+        Ok(pool.close().await?)
+    }
+}

@@ -1,5 +1,5 @@
 //! `delay-scheduling`: simulates frameworks that decline agents until one stores their input data, with the
-//! real allocator and in virtual time.
+//! real allocator, with the real decisions of the SDK's pool, and in virtual time.
 //!
 //! **Reproduced experiment.** The data-locality experiment of Hindman et al., "Mesos: A Platform for
 //! Fine-Grained Resource Sharing in the Data Center" (NSDI 2011, section 6, "Data Locality through
@@ -16,8 +16,7 @@
 //! and 15.6 s over the network, uniformly distributed within ±20 %. The ratio of the two times is *derived*
 //! from the published factor 1.7: (0.18 + 0.82 r) / (0.95 + 0.05 r) = 1.7 gives r = 1.95. Therefore the job
 //! times only show that the model is consistent, and only the locality is a prediction. The allocator's
-//! interval is one second, the default. Frameworks answer offers immediately, set a filter of 1 s, and
-//! suppress offers after all their tasks have started.
+//! interval is one second, the default. Each job is one pool, which answers offers immediately.
 //!
 //! **92 nodes instead of 93.** The locality without waiting depends on this number. 16 jobs share 368 slots
 //! evenly. A free slot therefore returns to the job that had it, because this job now has the smallest share
@@ -33,13 +32,14 @@
 //! **Explanation of the results.** A partition of 5.75 nodes has a replica of 1 - (1 - 5.75/92)³ = 18 % of
 //! the blocks. A framework that accepts every offer mostly keeps its first slots, and their nodes run out of
 //! its blocks. A framework that declines nodes gets slots on other nodes, and only the last few blocks of a
-//! job are difficult to place.
+//! job are difficult to place. The pool also places a few tasks elsewhere, so that none starves.
 //!
 //! Results depend only on the seed. The framework is in `job.rs`, the simulated cluster in `cluster.rs`.
 
 mod cluster;
 mod job;
 
+use mesarch_client::pool::queue::REFUSE;
 use mesarch_types::Millis;
 use rand::{SeedableRng, rngs::StdRng};
 
@@ -91,8 +91,6 @@ pub(crate) struct Model {
     remote_ms: u64,
     /// Random variation of task durations, in percent.
     spread_percent: u64,
-    /// Filter duration for declined nodes, in ms.
-    filter_ms: u64,
     /// Allocation interval, in ms.
     interval_ms: u64,
 }
@@ -106,7 +104,6 @@ const PAPER: Model = Model {
     local_ms: 8000,
     remote_ms: 15_600,
     spread_percent: 20,
-    filter_ms: 1000,
     interval_ms: 1000,
 };
 
@@ -164,7 +161,7 @@ fn conditions(report: &mut Report, model: &Model, seed: u64) {
         ("local_ms", model.local_ms),
         ("remote_ms", model.remote_ms),
         ("spread_percent", model.spread_percent),
-        ("filter_ms", model.filter_ms),
+        ("filter_ms", REFUSE.as_millis() as u64),
         ("allocation_interval_ms", model.interval_ms),
         ("seed", seed),
     ] {
@@ -189,10 +186,9 @@ fn play(model: &Model, scenario: Scenario, seed: u64) -> Result<Vec<Job>, Stalle
     let mut random = StdRng::seed_from_u64(seed);
     let file = |_| File::draw(model.blocks, model.replication, model.nodes, &mut random);
     let files: Vec<File> = (0..model.jobs).map(file).collect();
-    let job = |file: &File, wait| Job::new(file, model.nodes, wait);
     match scenario {
         Scenario::Shared(wait) => {
-            let jobs = files.iter().map(|file| job(file, wait)).collect();
+            let jobs = files.iter().map(|file| Job::new(file, wait)).collect();
             Cluster::new(model, 0..model.nodes, jobs, random).play()
         }
         Scenario::Partitions => {
@@ -200,7 +196,7 @@ fn play(model: &Model, scenario: Scenario, seed: u64) -> Result<Vec<Job>, Stalle
             for (number, file) in files.iter().enumerate() {
                 let bound = |number| number * model.nodes / model.jobs;
                 let nodes = bound(number)..bound(number + 1);
-                let jobs = vec![job(file, Millis::ZERO)];
+                let jobs = vec![Job::new(file, Millis::ZERO)];
                 done.extend(Cluster::new(model, nodes, jobs, &mut random).play()?);
             }
             Ok(done)

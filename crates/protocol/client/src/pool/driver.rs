@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::queue::Demand;
+use super::queue::{Demand, REFUSE};
 use super::{PoolError, Shared};
 use crate::CallError;
 use crate::scheduler::{Calls, Event, Scheduler};
@@ -14,9 +14,6 @@ use crate::v1::{
     FrameworkInfo, Offer, OfferFilters, OfferId, TaskState, TaskStatus, offer, offer_filters, value,
 };
 
-/// Duration of the filter for a declined offer. It is short, so the end of a task's wait for its preferred
-/// hosts needs no timer.
-const REFUSE: Duration = Duration::from_secs(1);
 /// Interval at which due reconciliations and kills are sent.
 const TICK: Duration = Duration::from_millis(200);
 

@@ -44,12 +44,18 @@
 //!
 //! # Order
 //!
+//! Free room goes first to the tasks that prefer its host or have no preference, and then to those whose wait
+//! for their hosts is over. While other tasks start on their hosts, the latter take only room that no other
+//! framework wants. When 100 tasks have passed the oldest one, it comes first.
+//!
 //! The pool asks only for offers that fit its oldest waiting task, so that the masters gather room for a
 //! large task. A task that fits no agent therefore blocks the later ones until you cancel it.
 //! After 30 s, the pool logs a warning with `tracing`. `mesarch describe framework NAME` says why it waits.
 
+mod batch;
 mod driver;
-mod queue;
+#[doc(hidden)]
+pub mod queue;
 mod task;
 #[cfg(test)]
 mod tests;

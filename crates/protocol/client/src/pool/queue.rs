@@ -1,18 +1,25 @@
 //! The decisions of a pool, without I/O or a clock: which tasks an offer gets, and what an update means.
+//!
+//! The module is public only so that benchmarks can run these decisions in virtual time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesarch_mesos_api::command_exit::CommandExit;
 
-use super::task::{Size, Task, TaskResult};
+use super::batch::Batch;
+pub use super::task::Size;
+use super::task::{Task, TaskResult};
 use crate::builders::is_terminal;
 use crate::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
 
-/// Maximum number of tasks in one ACCEPT. The others wait for the next offer.
-const LAUNCHES_MAX: usize = 256;
-/// Size at which an ACCEPT gets no further task. The masters refuse an oversized call with all its tasks.
-const LAUNCH_BYTES_MAX: usize = 1 << 20;
+/// Duration of the filter for a declined offer. It is short, so the end of a task's wait for its preferred
+/// hosts needs no timer.
+pub const REFUSE: Duration = Duration::from_secs(1);
+/// Time within which declined room returns if no other framework takes it.
+const UNWANTED_WITHIN: Duration = Duration::from_secs(3);
+/// Number of later tasks that may pass the first in line before local tasks lose their precedence over it.
+pub(super) const PASSES_MAX: u32 = 100;
 /// Pause before an unanswered RECONCILE or KILL is repeated.
 pub(super) const REPEAT_AFTER: Duration = Duration::from_secs(2);
 /// Keeps an agent that drops every launch from causing a busy loop.
@@ -27,29 +34,34 @@ pub(super) const UNKNOWN_TASK_MESSAGE: &str = "Reconciliation: Task is unknown t
 
 /// The offers that the oldest waiting task needs.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Demand {
-    pub(super) size: Size,
-    pub(super) accepts_gpu_agents: bool,
+pub struct Demand {
+    /// The smallest useful offer.
+    pub size: Size,
+    /// True if agents with GPUs may be offered too.
+    pub accepts_gpu_agents: bool,
 }
 
 /// The position of a task in the order of submission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct TaskNumber(u64);
+pub struct TaskNumber(u64);
 
 /// A change that the owner of a task can wait for.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum TaskEvent {
+pub enum TaskEvent {
+    /// An attempt runs.
     Started(TaskNumber),
+    /// The last attempt has ended.
     Ended(TaskNumber, TaskResult),
 }
 
 /// All tasks that have not ended. Times count from the start of the pool.
 #[derive(Debug, Default)]
-pub(super) struct TaskQueue {
+pub struct TaskQueue {
     submitted: u64,
     waiting: BTreeMap<TaskNumber, Entry>,
     /// The launched attempts, by task id.
     attempts: BTreeMap<String, Attempt>,
+    hosts: HostHistory,
 }
 
 #[derive(Debug)]
@@ -65,6 +77,43 @@ struct Entry {
     /// The time at which the task reached the front of the queue.
     oldest_since: Option<Duration>,
     has_warned: bool,
+    /// The number of later tasks that were launched while this one was first in line.
+    passes: u32,
+}
+
+/// The recent answers of the pool to the offers of each host.
+#[derive(Debug, Default)]
+struct HostHistory {
+    /// By host, the time of the last launch of a task that prefers it.
+    local_launches: BTreeMap<String, Duration>,
+    /// The newest of these times.
+    last_local_launch: Option<Duration>,
+    /// The hosts whose last offer was declined, with its time.
+    declines: BTreeMap<String, Duration>,
+}
+
+impl Entry {
+    /// Returns true if the task refuses room on `hostname`, which it does not prefer. The first call starts
+    /// its wait.
+    fn skips(&mut self, hostname: &str, hosts: &HostHistory, now: Duration) -> bool {
+        // A local launch shows that the host works through its tasks, so the wait starts again.
+        let launches = self.task.preferred_hosts.iter().filter_map(|host| hosts.local_launches.get(host));
+        if self.first_skip < launches.max().copied() {
+            self.first_skip = None;
+        }
+
+        let wait = self.task.locality_wait;
+        if now.saturating_sub(*self.first_skip.get_or_insert(now)) < wait {
+            return true;
+        }
+
+        // A freed slot returns to the framework that had it. A pool that filled it at once would keep the
+        // same few hosts, although other frameworks would give it hosts with its data in exchange.
+        let finds_local_room = hosts.last_local_launch.is_some_and(|at| now.saturating_sub(at) < wait);
+        let is_unwanted =
+            hosts.declines.get(hostname).is_some_and(|at| now.saturating_sub(*at) <= UNWANTED_WITHIN);
+        finds_local_room && !is_unwanted && self.passes < PASSES_MAX
+    }
 }
 
 #[derive(Debug)]
@@ -92,7 +141,8 @@ enum Outcome {
 }
 
 impl TaskQueue {
-    pub(super) fn submit(&mut self, task: Task) -> TaskNumber {
+    /// Queues a valid task.
+    pub fn submit(&mut self, task: Task) -> TaskNumber {
         self.submitted += 1;
         let number = TaskNumber(self.submitted);
         let entry = Entry {
@@ -104,6 +154,7 @@ impl TaskQueue {
             ready_at: Duration::ZERO,
             oldest_since: None,
             has_warned: false,
+            passes: 0,
         };
         self.waiting.insert(number, entry);
         number
@@ -128,7 +179,8 @@ impl TaskQueue {
         Some(TaskEvent::Ended(number, result))
     }
 
-    pub(super) fn demand(&mut self, now: Duration) -> Option<Demand> {
+    /// Returns `None` if no task waits.
+    pub fn demand(&mut self, now: Duration) -> Option<Demand> {
         let (entry, waited) = self.oldest(now)?;
         let size = entry.task.size;
         Some(Demand { size, accepts_gpu_agents: size.gpus > 0 || waited >= GPU_AGENTS_AFTER })
@@ -159,46 +211,75 @@ impl TaskQueue {
         Some((entry, waited))
     }
 
-    /// Chooses the tasks for an offer, oldest first, and records their attempts.
-    pub(super) fn place(&mut self, offer: &Offer, now: Duration) -> Vec<TaskInfo> {
-        let mut free = offer.resources.clone();
-        let mut launches = BTreeMap::new();
-        let mut bytes = 0;
-        for entry in self.waiting.values_mut().filter(|entry| entry.ready_at <= now) {
-            let Some((allocation, rest)) = entry.task.allocate(&free) else { continue };
-            let preferred = &entry.task.preferred_hosts;
-            if !preferred.is_empty() && !preferred.contains(&offer.hostname) {
-                let first_skip = *entry.first_skip.get_or_insert(now);
-                if now.saturating_sub(first_skip) < entry.task.locality_wait {
-                    continue;
-                }
-            }
+    /// Chooses the tasks for an offer, and records their attempts. Local tasks come first, and then those
+    /// whose wait for their hosts is over. Within each group, the oldest comes first.
+    pub fn place(&mut self, offer: &Offer, now: Duration) -> Vec<TaskInfo> {
+        let mut candidates = Vec::new();
+        // Without this, a stream of local tasks would starve a task whose hosts are dead.
+        if let Some((first, entry)) = self.waiting.first_key_value()
+            && entry.passes >= PASSES_MAX
+        {
+            candidates.push(*first);
+        }
+        let local = self.waiting.iter().filter(|(_, entry)| entry.task.is_local_on(&offer.hostname));
+        candidates.extend(local.map(|(position, _)| *position));
+        candidates.extend(self.waiting.keys());
 
-            free = rest;
-            entry.launches += 1;
-            entry.first_skip = None;
-            entry.oldest_since = None;
-            let id = format!("task-{}-{}", entry.number.0, entry.launches);
-            launches.insert(entry.number, entry.task.info(&id, offer, allocation));
-            bytes += entry.task.text_bytes();
-            if launches.len() == LAUNCHES_MAX || bytes >= LAUNCH_BYTES_MAX {
+        let mut batch = Batch::new(offer);
+        for position in candidates {
+            if batch.is_full() {
                 break;
             }
+            self.try_launch(position, &mut batch, now);
         }
 
-        for (number, info) in &launches {
-            let attempt = Attempt {
-                entry: self.waiting.remove(number),
-                agent_id: offer.agent_id.clone(),
-                hostname: offer.hostname.clone(),
-                is_confirmed: false,
-                // This covers every way in which the launch or its answer can get lost.
-                reconcile_at: Some(now + REPEAT_AFTER),
-                kill_at: None,
-            };
-            self.attempts.insert(info.task_id.value.clone(), attempt);
+        if batch.tasks.is_empty() {
+            self.hosts.declines.insert(offer.hostname.clone(), now);
+        } else {
+            self.hosts.declines.remove(&offer.hostname);
         }
-        launches.into_values().collect()
+        batch.tasks
+    }
+
+    fn try_launch(&mut self, position: TaskNumber, batch: &mut Batch<'_>, now: Duration) {
+        let offer = batch.offer;
+        let Some(entry) = self.waiting.get_mut(&position) else { return };
+        if now < entry.ready_at || !batch.has_room_for(entry.task.size) {
+            return;
+        }
+        if !entry.task.is_local_on(&offer.hostname) && entry.skips(&offer.hostname, &self.hosts, now) {
+            return;
+        }
+
+        let id = format!("task-{}-{}", entry.number.0, entry.launches + 1);
+        if batch.add(&entry.task, &id) {
+            self.record_launch(position, id, offer, now);
+        }
+    }
+
+    fn record_launch(&mut self, position: TaskNumber, id: String, offer: &Offer, now: Duration) {
+        if let Some(first) = self.waiting.values_mut().next() {
+            first.passes = first.passes.saturating_add(1);
+        }
+
+        let Some(entry) = self.waiting.remove(&position) else { return };
+        if entry.task.preferred_hosts.contains(&offer.hostname) {
+            self.hosts.local_launches.insert(offer.hostname.clone(), now);
+            self.hosts.last_local_launch = Some(now);
+        }
+
+        let entry =
+            Entry { launches: entry.launches + 1, first_skip: None, oldest_since: None, passes: 0, ..entry };
+        let attempt = Attempt {
+            entry: Some(entry),
+            agent_id: offer.agent_id.clone(),
+            hostname: offer.hostname.clone(),
+            is_confirmed: false,
+            // This covers every way in which the launch or its answer can get lost.
+            reconcile_at: Some(now + REPEAT_AFTER),
+            kill_at: None,
+        };
+        self.attempts.insert(id, attempt);
     }
 
     /// Marks all attempts for reconciliation, because a broken stream may have lost their updates.
@@ -208,7 +289,8 @@ impl TaskQueue {
         }
     }
 
-    pub(super) fn update(&mut self, status: &TaskStatus, now: Duration) -> Option<TaskEvent> {
+    /// Applies a status update.
+    pub fn update(&mut self, status: &TaskStatus, now: Duration) -> Option<TaskEvent> {
         let attempt = self.attempts.get_mut(&status.task_id.value)?;
         let outcome = outcome(status, attempt.is_confirmed);
         attempt.is_confirmed = true;

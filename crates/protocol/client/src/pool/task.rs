@@ -41,16 +41,21 @@ enum Command {
     Program(Vec<String>),
 }
 
-/// The scalar resources of a task.
+/// The scalar resources of a task or an agent.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Size {
+pub struct Size {
     pub(super) cpus: f64,
     pub(super) mem_mb: f64,
     pub(super) gpus: u32,
 }
 
 impl Size {
-    pub(super) fn amounts(self) -> impl Iterator<Item = (&'static str, f64)> {
+    pub(super) fn contains(self, other: Self) -> bool {
+        self.cpus >= other.cpus && self.mem_mb >= other.mem_mb && self.gpus >= other.gpus
+    }
+
+    /// Returns the amounts above zero, with the names of their resources.
+    pub fn amounts(self) -> impl Iterator<Item = (&'static str, f64)> {
         let amounts = [("cpus", self.cpus), ("mem", self.mem_mb), ("gpus", f64::from(self.gpus))];
         amounts.into_iter().filter(|(_, amount)| *amount > 0.0)
     }
@@ -138,11 +143,17 @@ impl Task {
     }
 
     /// Turns on delay scheduling: the task waits for one of the hosts with these names. It takes any agent
-    /// when `wait` has passed since it first skipped an offer.
+    /// when `wait` has passed since it first skipped an offer. The wait starts again whenever one of these
+    /// hosts gets a task of the pool that prefers it.
     pub fn prefer(mut self, hosts: impl IntoIterator<Item = impl Into<String>>, wait: Duration) -> Self {
         self.preferred_hosts = hosts.into_iter().map(Into::into).collect();
         self.locality_wait = wait;
         self
+    }
+
+    /// Returns true if the task prefers this host, or has no preference.
+    pub(super) fn is_local_on(&self, hostname: &str) -> bool {
+        self.preferred_hosts.is_empty() || self.preferred_hosts.iter().any(|host| host == hostname)
     }
 
     pub(super) fn validate(&self) -> Result<(), PoolError> {

@@ -1,6 +1,6 @@
 //! Tests of the pool's decisions.
 
-use super::queue::{KNOWN_TASK_MESSAGE, RELAUNCH_PAUSE, REPEAT_AFTER, UNKNOWN_TASK_MESSAGE};
+use super::queue::{KNOWN_TASK_MESSAGE, PASSES_MAX, RELAUNCH_PAUSE, REPEAT_AFTER, UNKNOWN_TASK_MESSAGE};
 use super::*;
 use crate::builders::scalar;
 use crate::v1::{Offer, Resource, TaskInfo, TaskState, TaskStatus, task_status::Reason, value};
@@ -64,6 +64,57 @@ fn the_wait_for_a_preferred_host_starts_with_the_first_skipped_offer() {
         assert_eq!(queue.place(&offer(host), Duration::from_secs(seconds)).len(), launches, "at {seconds} s");
     }
     assert_eq!(queue.demand(START), None);
+}
+
+/// Returns a task that fills an offer, and waits 2 s for its host.
+fn near(host: &str) -> Task {
+    task().cpus(4.0).prefer([host], Duration::from_secs(2))
+}
+
+fn launched_id(queue: &mut TaskQueue, host: &str, seconds: u64) -> Option<String> {
+    let info = queue.place(&offer(host), Duration::from_secs(seconds)).pop()?;
+    Some(info.task_id.value)
+}
+
+#[test]
+fn a_local_launch_restarts_the_wait_only_of_tasks_that_prefer_its_host() {
+    let mut queue = TaskQueue::default();
+    for host in ["b", "b", "dead"] {
+        queue.submit(near(host));
+    }
+
+    let expected =
+        [("a", None), ("b", Some("task-1-1")), ("a", Some("task-3-1")), ("a", None), ("a", Some("task-2-1"))];
+    for (seconds, (host, id)) in (0..).zip(expected) {
+        assert_eq!(launched_id(&mut queue, host, seconds).as_deref(), id, "at {seconds} s");
+    }
+}
+
+#[test]
+fn while_other_tasks_start_locally_a_task_takes_only_room_that_has_returned() {
+    let mut queue = TaskQueue::default();
+    for host in ["dead", "b"] {
+        queue.submit(near(host));
+    }
+    assert_eq!(launched_id(&mut queue, "a", 0), None);
+    assert_eq!(launched_id(&mut queue, "b", 10).as_deref(), Some("task-2-1"));
+
+    assert_eq!(launched_id(&mut queue, "a", 10), None);
+    assert_eq!(launched_id(&mut queue, "c", 11), None);
+    assert_eq!(launched_id(&mut queue, "a", 11).as_deref(), Some("task-1-1"));
+}
+
+#[test]
+fn local_tasks_come_first_but_do_not_starve_a_task_whose_host_is_dead() {
+    let mut queue = TaskQueue::default();
+    queue.submit(near("dead"));
+    for _ in 0..2 * PASSES_MAX {
+        queue.submit(near("b"));
+    }
+    assert_eq!(launched_id(&mut queue, "a", 0), None);
+
+    let turn = (0..2 * PASSES_MAX).find(|_| launched_id(&mut queue, "b", 10).unwrap() == "task-1-1");
+    assert_eq!(turn, Some(PASSES_MAX));
 }
 
 #[test]

@@ -3,15 +3,16 @@
 use std::{cmp::Reverse, collections::BTreeMap, collections::BinaryHeap};
 
 use mesarch_allocator::{Allocator, Config, PlannedOffer, RecoveryCause};
+use mesarch_client::pool::queue::{Demand, REFUSE};
 use mesarch_types::{
     AgentCapabilities, AgentId, AgentView, FrameworkCapabilities, FrameworkCapability, FrameworkId,
-    FrameworkView, Millis, RefuseFilter, Resources, Role, parse_resources,
+    FrameworkView, Millis, Quantities, RefuseFilter, Resources, Role, Scalar, parse_resources,
 };
 use rand::Rng;
 
 use super::{
     Model,
-    job::{Choice, Job},
+    job::{Job, SLOT_MB, hostname},
 };
 
 /// Error: tasks are left, but nothing runs and nothing will be offered. This means a bug in the model.
@@ -29,6 +30,10 @@ pub(super) struct Cluster<'a, R> {
     allocator: Allocator,
     nodes: BTreeMap<AgentId, usize>,
     jobs: BTreeMap<FrameworkId, Job>,
+    /// The demands that the allocator knows, of the jobs with waiting tasks.
+    demands: BTreeMap<FrameworkId, Demand>,
+    /// The version of the latest view of any framework.
+    version: u64,
     /// The resources of an offer, by number of free slots.
     slots: Vec<Resources>,
     /// Running tasks, sorted by their end and then by their start.
@@ -40,6 +45,7 @@ pub(super) struct Cluster<'a, R> {
 struct Task {
     framework: FrameworkId,
     agent: AgentId,
+    id: String,
 }
 
 impl<'a, R: Rng> Cluster<'a, R> {
@@ -56,15 +62,16 @@ impl<'a, R: Rng> Cluster<'a, R> {
             random,
             now: Millis::ZERO,
             allocator: Allocator::new(config),
-            nodes: nodes.map(|number| (AgentId::from(format!("node-{number:04}")), number)).collect(),
+            nodes: nodes.map(|number| (AgentId::from(hostname(number)), number)).collect(),
             jobs: BTreeMap::new(),
+            demands: BTreeMap::new(),
+            version: 0,
             slots: (0..=model.slots).map(slots).collect(),
             running: BinaryHeap::new(),
             started: 0,
         };
         for (number, job) in jobs.into_iter().enumerate() {
             let id = FrameworkId::from(format!("hadoop-{number:03}"));
-            cluster.allocator.set_framework(framework(&id, true));
             cluster.jobs.insert(id, job);
         }
         for id in cluster.nodes.keys() {
@@ -78,8 +85,8 @@ impl<'a, R: Rng> Cluster<'a, R> {
         loop {
             self.answer_all();
             let end = self.running.peek().map(|Reverse((end, ..))| *end);
-            let waits = self.jobs.values().any(Job::wants_more);
-            let wake = self.allocator.next_wake(self.now).filter(|_| waits);
+            let waits = !self.demands.is_empty();
+            let wake = if waits { self.allocator.next_wake(self.now) } else { None };
             let Some(next) = end.into_iter().chain(wake).min() else {
                 return if waits { Err(Stalled(self.now)) } else { Ok(self.jobs.into_values().collect()) };
             };
@@ -92,7 +99,7 @@ impl<'a, R: Rng> Cluster<'a, R> {
 
     fn end_tasks(&mut self) {
         while self.running.peek().is_some_and(|Reverse((end, ..))| *end <= self.now) {
-            let Some(Reverse((_, _, Task { framework, agent }))) = self.running.pop() else { return };
+            let Some(Reverse((_, _, Task { framework, agent, id }))) = self.running.pop() else { return };
             self.allocator.recover_resources(
                 &framework,
                 &role(),
@@ -101,7 +108,7 @@ impl<'a, R: Rng> Cluster<'a, R> {
                 RecoveryCause::Freed,
             );
             if let Some(job) = self.jobs.get_mut(&framework) {
-                job.ended(self.now);
+                job.ended(id, self.now);
             }
         }
     }
@@ -109,6 +116,7 @@ impl<'a, R: Rng> Cluster<'a, R> {
     /// Plans offers and lets the frameworks answer immediately, until there are no more offers.
     fn answer_all(&mut self) {
         loop {
+            self.declare_demands();
             let plans = self.allocator.plan(self.now, usize::MAX);
             if plans.is_empty() {
                 return;
@@ -122,35 +130,50 @@ impl<'a, R: Rng> Cluster<'a, R> {
         }
     }
 
-    /// Uses the slots of an offer one by one, and declines those that the framework does not want.
+    /// Answers a changed demand as the pool's driver does: with UPDATE_FRAMEWORK and REVIVE, or with SUPPRESS.
+    fn declare_demands(&mut self) {
+        for (id, job) in &mut self.jobs {
+            let demand = job.demand(self.now);
+            if demand.as_ref() == self.demands.get(id) {
+                continue;
+            }
+
+            self.version += 1;
+            self.allocator.set_framework(framework(id, demand, self.version));
+            if let Some(demand) = demand {
+                self.allocator.revive(id, &[role()]);
+                self.demands.insert(id.clone(), demand);
+            } else {
+                self.demands.remove(id);
+            }
+        }
+    }
+
+    /// Starts the tasks that the pool places on an offer, and returns the other slots.
     fn answer(&mut self, PlannedOffer { framework, role, agent, resources, .. }: &PlannedOffer) {
         let job = self.jobs.get_mut(framework).expect("only these frameworks were added");
-        let node = self.nodes[agent];
-        let base = &self.model;
-        let mut free = self.slots.iter().position(|slots| slots == resources).expect("whole slots only");
-        while free > 0 {
-            let base_ms = match job.offered(node, self.now) {
-                Choice::Local => base.local_ms,
-                Choice::Remote => base.remote_ms,
-                Choice::Decline => break,
-            };
-            let spread = base_ms * base.spread_percent / 100;
-            let took = self.random.random_range(base_ms - spread..=base_ms + spread);
-            let task = Task { framework: framework.clone(), agent: agent.clone() };
-            self.running.push(Reverse((self.now.saturating_add(Millis(took)), self.started, task)));
-            self.started += 1;
-            free -= 1;
-        }
-        let is_done = !job.wants_more();
-        if free > 0 {
+        let offered = self.slots.iter().position(|slots| slots == resources).expect("whole slots only");
+        let launches = job.offered(self.nodes[agent], offered, self.now);
+        let unused = &self.slots[offered - launches.len()];
+
+        if !unused.is_empty() {
             let why = RecoveryCause::Declined { now: self.now };
-            self.allocator.recover_resources(framework, role, agent, &self.slots[free], why);
-            let until = self.now.saturating_add(Millis(base.filter_ms));
-            let filter = RefuseFilter { refused: self.slots[free].clone(), until };
+            self.allocator.recover_resources(framework, role, agent, unused, why);
+        }
+        // The pool sets a filter only if it declines the whole offer.
+        if launches.is_empty() {
+            let until = self.now.saturating_add(Millis(REFUSE.as_millis() as u64));
+            let filter = RefuseFilter { refused: unused.clone(), until };
             self.allocator.add_offer_filter(framework, role, agent, filter);
         }
-        if is_done {
-            self.allocator.set_framework(self::framework(framework, false));
+
+        for launch in launches {
+            let base_ms = if launch.is_local { self.model.local_ms } else { self.model.remote_ms };
+            let spread = base_ms * self.model.spread_percent / 100;
+            let took = self.random.random_range(base_ms - spread..=base_ms + spread);
+            let task = Task { framework: framework.clone(), agent: agent.clone(), id: launch.id };
+            self.running.push(Reverse((self.now.saturating_add(Millis(took)), self.started, task)));
+            self.started += 1;
         }
     }
 }
@@ -161,7 +184,7 @@ fn role() -> Role {
 
 /// The resources of `count` slots. One slot has one core and one GB.
 fn slots(count: usize) -> Resources {
-    let text = format!("cpus:{count};mem:{}", 1024 * count);
+    let text = format!("cpus:{count};mem:{}", SLOT_MB * count);
     parse_resources(&text, &Role::any()).expect("two amounts")
 }
 
@@ -180,19 +203,27 @@ fn agent(id: &AgentId, total: &Resources) -> AgentView {
     }
 }
 
-fn framework(id: &FrameworkId, wants: bool) -> FrameworkView {
+fn framework(id: &FrameworkId, demand: Option<Demand>, version: u64) -> FrameworkView {
     let roles = std::collections::BTreeSet::from([role()]);
+    let mut min_allocatable = BTreeMap::new();
+    if let Some(demand) = demand {
+        let amounts = demand.size.amounts();
+        let size: Quantities =
+            amounts.map(|(name, amount)| (name.into(), Scalar::from_units(amount as i64))).collect();
+        min_allocatable.insert(role(), vec![size]);
+    }
+
     FrameworkView {
         id: id.clone(),
         name: id.as_str().into(),
         labels: Default::default(),
-        suppressed: if wants { Default::default() } else { roles.clone() },
+        suppressed: if demand.is_some() { Default::default() } else { roles.clone() },
         roles,
         capabilities: FrameworkCapabilities::from_iter([FrameworkCapability::MultiRole]),
         active: true,
         is_built_in: false,
-        min_allocatable: Default::default(),
+        min_allocatable,
         constraints: Default::default(),
-        version: if wants { 1 } else { 2 },
+        version,
     }
 }

@@ -1,8 +1,16 @@
-//! A simulated job: it scans a file without a reduce phase, and waits a limited time for nodes that store its
-//! input data.
+//! A simulated job: it scans a file without a reduce phase. The queue of the SDK's pool places its tasks.
 
+use std::time::Duration;
+
+use mesarch_client::builders::scalar;
+use mesarch_client::pool::Task;
+use mesarch_client::pool::queue::{Demand, TaskQueue};
+use mesarch_client::v1::{Offer, TaskId, TaskState, TaskStatus};
 use mesarch_types::Millis;
 use rand::{Rng, seq::index};
+
+/// Memory of one slot, which also has one core.
+pub(super) const SLOT_MB: usize = 1024;
 
 /// Positions of a file's blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,124 +27,69 @@ impl File {
     }
 }
 
-/// Waiting state of a job, as in delay scheduling.
-///
-/// The wait begins when the job first declines a node without input data. After the maximum wait, the job
-/// accepts any node, until it gets a node with input data again.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LocalityWait {
-    /// The job accepts only nodes with input data. The time is that of the first declined node, if any.
-    Picky(Option<Millis>),
-    /// The job accepts any node.
-    Any,
+/// Returns the id and host name of a node.
+pub(super) fn hostname(node: usize) -> String {
+    format!("node-{node:04}")
 }
 
-/// Decision about a free slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Choice {
-    /// Start a task that reads from this node.
-    Local,
-    /// Start a task that reads from another node.
-    Remote,
-    Decline,
+/// A task that the pool has placed on an offer.
+pub(super) struct Launch {
+    pub(super) id: String,
+    pub(super) is_local: bool,
 }
 
 /// A job and its remaining work.
 #[derive(Debug)]
 pub(super) struct Job {
-    wait: Millis,
-    locality_wait: LocalityWait,
-    /// Blocks by node. The lists may contain blocks that were already started.
-    on_node: Vec<Vec<usize>>,
-    started: Vec<bool>,
-    /// All blocks with a smaller index have been started.
-    first_pending: usize,
-    pending: usize,
-    running: usize,
+    file: File,
+    queue: TaskQueue,
+    /// The number of tasks that have not ended.
+    remaining: usize,
     local: usize,
     finished_at: Option<Millis>,
 }
 
 impl Job {
-    /// Creates a job that reads all of `file`, on a cluster with this number of nodes.
-    pub(super) fn new(file: &File, nodes: usize, wait: Millis) -> Self {
-        let mut on_node = vec![Vec::new(); nodes];
+    /// Creates a job with one task for each block of `file`. A task has the number of its block as its name.
+    pub(super) fn new(file: &File, wait: Millis) -> Self {
+        let mut queue = TaskQueue::default();
         for (block, replicas) in file.replicas.iter().enumerate() {
-            for node in replicas {
-                on_node[*node].push(block);
-            }
+            let task = Task::shell("scan").name(block.to_string()).cpus(1.0).mem_mb(SLOT_MB as f64);
+            queue.submit(task.prefer(replicas.iter().copied().map(hostname), duration(wait)));
         }
-        let pending = file.replicas.len();
-        Self {
-            wait,
-            locality_wait: LocalityWait::Picky(None),
-            on_node,
-            started: vec![false; pending],
-            first_pending: 0,
-            pending,
-            running: 0,
-            local: 0,
-            finished_at: None,
-        }
+        Self { file: file.clone(), queue, remaining: file.replicas.len(), local: 0, finished_at: None }
     }
 
-    /// Decides about a free slot of a node, and starts a task if the job accepts it.
-    pub(super) fn offered(&mut self, node: usize, now: Millis) -> Choice {
-        if self.pending == 0 {
-            return Choice::Decline;
-        }
-        if let Some(block) = self.block_on(node) {
-            self.locality_wait = LocalityWait::Picky(None);
-            self.local += 1;
-            self.start(block);
-            return Choice::Local;
-        }
-        if !self.takes_any(now) {
-            return Choice::Decline;
-        }
-        let left = self.started[self.first_pending..].iter().position(|started| !started);
-        self.first_pending += left.expect("a block is pending");
-        self.start(self.first_pending);
-        Choice::Remote
-    }
+    /// Offers free slots of a node to the pool.
+    pub(super) fn offered(&mut self, node: usize, slots: usize, now: Millis) -> Vec<Launch> {
+        let resources = vec![scalar("cpus", slots as f64), scalar("mem", (slots * SLOT_MB) as f64)];
+        let offer = Offer { hostname: hostname(node), resources, ..Offer::default() };
 
-    fn takes_any(&mut self, now: Millis) -> bool {
-        if let LocalityWait::Picky(since) = &mut self.locality_wait {
-            let since = *since.get_or_insert(now);
-            if now.saturating_sub(since) < self.wait {
-                return false;
-            }
-            self.locality_wait = LocalityWait::Any;
+        let mut launches = Vec::new();
+        for info in self.queue.place(&offer, duration(now)) {
+            let block: usize = info.name.parse().expect("`new` names each task after its block");
+            let is_local = self.file.replicas[block].contains(&node);
+            self.local += usize::from(is_local);
+            launches.push(Launch { id: info.task_id.value, is_local });
         }
-        true
-    }
-
-    fn block_on(&mut self, node: usize) -> Option<usize> {
-        let started = &self.started;
-        let blocks = &mut self.on_node[node];
-        while blocks.last().is_some_and(|block| started[*block]) {
-            blocks.pop();
-        }
-        blocks.last().copied()
-    }
-
-    fn start(&mut self, block: usize) {
-        self.started[block] = true;
-        self.pending -= 1;
-        self.running += 1;
+        launches
     }
 
     /// Handles the end of a task.
-    pub(super) fn ended(&mut self, now: Millis) {
-        self.running -= 1;
-        if self.pending == 0 && self.running == 0 {
+    pub(super) fn ended(&mut self, id: String, now: Millis) {
+        let state = TaskState::TaskFinished as i32;
+        let status = TaskStatus { task_id: TaskId { value: id }, state, ..TaskStatus::default() };
+        self.queue.update(&status, duration(now));
+
+        self.remaining -= 1;
+        if self.remaining == 0 {
             self.finished_at = Some(now);
         }
     }
 
-    /// Returns true if some tasks have not started.
-    pub(super) fn wants_more(&self) -> bool {
-        self.pending > 0
+    /// Returns the offers that the pool asks for, or `None` if all tasks have started.
+    pub(super) fn demand(&mut self, now: Millis) -> Option<Demand> {
+        self.queue.demand(duration(now))
     }
 
     /// Number of tasks that read from their own node.
@@ -150,44 +103,6 @@ impl Job {
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn file(replicas: &[&[usize]]) -> File {
-        File { replicas: replicas.iter().map(|nodes| nodes.to_vec()).collect() }
-    }
-
-    #[test]
-    fn a_local_task_restarts_the_wait_of_a_job() {
-        use Choice::{Decline, Local, Remote};
-        let mut job = Job::new(&file(&[&[0], &[0], &[1], &[1], &[1], &[0]]), 3, Millis(1000));
-        let offers = [
-            (0, 0, Local),
-            (100, 2, Decline),
-            (1099, 2, Decline),
-            (1100, 2, Remote),
-            (1101, 2, Remote),
-            (1102, 1, Local),
-            (1103, 2, Decline),
-            (2103, 2, Remote),
-            (2104, 1, Local),
-            (2105, 1, Decline),
-        ];
-        for (at, node, expected) in offers {
-            assert_eq!(job.offered(node, Millis(at)), expected, "node {node} at {at} ms");
-        }
-        assert_eq!((job.local(), job.wants_more()), (3, false));
-        for number in 0..6 {
-            job.ended(Millis(3000 + number));
-        }
-        assert_eq!(job.finished_at(), Some(Millis(3005)));
-    }
-
-    #[test]
-    fn without_a_wait_no_offer_is_declined() {
-        let mut job = Job::new(&file(&[&[0], &[0]]), 2, Millis(0));
-        assert_eq!(job.offered(1, Millis(0)), Choice::Remote);
-        assert_eq!(job.offered(0, Millis(0)), Choice::Local);
-    }
+fn duration(millis: Millis) -> Duration {
+    Duration::from_millis(millis.0)
 }
