@@ -167,6 +167,13 @@ def test_a_local_launch_restarts_the_wait_only_of_tasks_that_prefer_its_host():
     assert launches == [[], ["t-0-1"], ["t-2-1"], [], ["t-1-1"]]
 
 
+def test_while_other_tasks_start_locally_a_task_takes_only_room_that_has_returned():
+    driver = Driver(Task("x", prefer=Prefer(["dead"], wait=5)), near("b"))
+    driver.launch(host="a")
+    driver.now += 10
+    assert [driver.launch(host=host) for host in "baca"] == [["t-1-1"], [], [], ["t-0-1"]]
+
+
 def test_a_local_task_goes_before_many_older_ones_whose_wait_is_over():
     driver = Driver(*[near("dead")] * LOOKAHEAD_MAX, near("b"))
     driver.launch(host="a")

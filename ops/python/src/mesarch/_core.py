@@ -26,6 +26,8 @@ AGENTS_VALID_SECONDS = 60
 REPEAT_SECONDS = 5
 # The time after which unused resources are offered again.
 REFUSE_SECONDS = 1
+# The time within which declined room returns if no other framework takes it.
+UNWANTED_WITHIN_SECONDS = 3
 # Keeps an agent that drops every launch from causing a busy loop.
 RELAUNCH_PAUSE_SECONDS = 0.5
 # The time for which a task without GPUs waits for an agent without GPUs.
@@ -89,6 +91,9 @@ class PoolCore:
         self._reconcile_at: dict[str, float] = {}
         # By host, the time of the last launch of a task that prefers it.
         self._local_launch_at: dict[str, float] = {}
+        self._last_local_launch_at = -math.inf
+        # By host, the time of its last offer if that was declined.
+        self._declined_at: dict[str, float] = {}
         self._agent_sizes: set[Size] = set()
         self._agents_valid_until = -math.inf
         # For each size that fits no agent, a task to name in the next warnings.
@@ -253,6 +258,9 @@ class PoolCore:
         for submission in self._waiting[:LOOKAHEAD_MAX]:
             self._place_anywhere(submission, now)
 
+        for offer in self._offers.values():
+            self._declined_at[offer.hostname] = -math.inf if offer.launches else now
+
         calls = [_answer(offer) for offer in self._offers.values()]
         self._offers.clear()
         return calls
@@ -268,29 +276,36 @@ class PoolCore:
         if not fitting or now < submission.ready_at:
             return
 
-        local = [offer for offer in fitting if submission.is_local(offer.hostname)]
-        if local:
-            self._launch(submission, local[0], now)
-        elif not self._refuses_other_hosts(submission, now):
-            self._launch(submission, fitting[0], now)
+        for offer in sorted(fitting, key=lambda offer: not submission.is_local(offer.hostname)):
+            if not self._refuses(submission, offer.hostname, now):
+                self._launch(submission, offer, now)
+                return
 
-    def _refuses_other_hosts(self, submission: Submission, now: float) -> bool:
-        """Returns true while a task waits for its hosts. The first refusal starts the wait."""
+    def _refuses(self, submission: Submission, hostname: str, now: float) -> bool:
+        """Returns true if a task refuses room on this host. The first refusal starts its wait."""
         prefer = submission.task.prefer
-        if prefer is None:
+        if prefer is None or hostname in prefer.hosts:
             return False
 
         # A local launch shows that the host works through its tasks, so the wait starts again.
         progress_at = max((self._local_launch_at.get(host, -math.inf) for host in prefer.hosts), default=-math.inf)
         if submission.first_refusal_at is None or submission.first_refusal_at < progress_at:
             submission.first_refusal_at = now
-        return now < submission.first_refusal_at + prefer.wait
+        if now < submission.first_refusal_at + prefer.wait:
+            return True
+
+        # A freed slot returns to the framework that had it. A pool that filled it at once would keep the same few hosts, although
+        # other frameworks would give it hosts with its data in exchange.
+        finds_local_room = now < self._last_local_launch_at + prefer.wait
+        is_unwanted = now <= self._declined_at.get(hostname, -math.inf) + UNWANTED_WITHIN_SECONDS
+        return finds_local_room and not is_unwanted and submission.passes < PASSES_MAX
 
     def _launch(self, submission: Submission, offer: Offer, now: float) -> None:
         self._waiting[0].passes += 1
         self._waiting.remove(submission)
         if submission.task.prefer and submission.is_local(offer.hostname):
             self._local_launch_at[offer.hostname] = now
+            self._last_local_launch_at = now
 
         submission.attempts += 1
         submission.passes = 0
