@@ -8,10 +8,10 @@ use std::time::Duration;
 use mesarch_mesos_api::command_exit::CommandExit;
 
 use super::batch::Batch;
+use super::end::{End, end_of};
 pub use super::task::Size;
 use super::task::{Task, TaskResult};
-use crate::builders::is_terminal;
-use crate::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
+use crate::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus};
 
 /// Duration of the filter for a declined offer. It is short, so the end of a task's wait for its preferred
 /// hosts needs no timer.
@@ -28,9 +28,6 @@ pub(super) const RELAUNCH_PAUSE: Duration = Duration::from_millis(500);
 const GPU_AGENTS_AFTER: Duration = Duration::from_secs(2);
 /// Time at the front of the queue after which a task causes a warning.
 const WARN_AFTER: Duration = Duration::from_secs(30);
-/// Two answers to RECONCILE that can have the same state and reason.
-pub(super) const KNOWN_TASK_MESSAGE: &str = "Reconciliation: Latest task state";
-pub(super) const UNKNOWN_TASK_MESSAGE: &str = "Reconciliation: Task is unknown to the agent";
 
 /// The offers that the oldest waiting task needs.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -126,18 +123,6 @@ struct Attempt {
     is_confirmed: bool,
     reconcile_at: Option<Duration>,
     kill_at: Option<Duration>,
-}
-
-/// The meaning of a status update for its attempt.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Outcome {
-    Active,
-    /// The attempt has ended, and the agent's own update with the cause follows.
-    CausePending,
-    /// The attempt never started or was preempted.
-    Relaunch,
-    Lost,
-    Final,
 }
 
 impl TaskQueue {
@@ -292,27 +277,27 @@ impl TaskQueue {
     /// Applies a status update.
     pub fn update(&mut self, status: &TaskStatus, now: Duration) -> Option<TaskEvent> {
         let attempt = self.attempts.get_mut(&status.task_id.value)?;
-        let outcome = outcome(status, attempt.is_confirmed);
+        let end = end_of(status, attempt.is_confirmed);
         attempt.is_confirmed = true;
         attempt.reconcile_at = None;
 
-        match outcome {
-            Outcome::Active => {
+        match end {
+            None => {
                 let Some(entry) = &attempt.entry else {
                     attempt.kill_at.get_or_insert(now);
                     return None;
                 };
                 (status.state() == TaskState::TaskRunning).then_some(TaskEvent::Started(entry.number))
             }
-            Outcome::CausePending => {
+            Some(End::Pending) => {
                 attempt.reconcile_at = Some(now + REPEAT_AFTER);
                 None
             }
-            Outcome::Relaunch | Outcome::Lost | Outcome::Final => self.end_attempt(status, outcome, now),
+            Some(end) => self.end_attempt(status, end, now),
         }
     }
 
-    fn end_attempt(&mut self, status: &TaskStatus, outcome: Outcome, now: Duration) -> Option<TaskEvent> {
+    fn end_attempt(&mut self, status: &TaskStatus, end: End, now: Duration) -> Option<TaskEvent> {
         let (id, mut attempt) = self.attempts.remove_entry(&status.task_id.value)?;
         let entry = attempt.entry.take();
         let is_cancelled = attempt.kill_at.take().is_some();
@@ -322,19 +307,21 @@ impl TaskQueue {
         }
 
         let mut entry = entry?;
-        if outcome == Outcome::Lost {
+        if end == End::Machine {
             entry.losses += 1;
         }
         if status.state() == TaskState::TaskDropped {
             entry.ready_at = now + RELAUNCH_PAUSE;
         }
-        if outcome != Outcome::Final && !is_cancelled && entry.losses <= entry.task.retries {
+        if end != End::Program && !is_cancelled && entry.losses <= entry.task.retries {
             self.waiting.insert(entry.number, entry);
             return None;
         }
 
+        // Only a cancellation keeps such an attempt from being repeated.
+        let was_prevented = matches!(end, End::NoStart | End::Preemption);
         let result = TaskResult {
-            state: if outcome == Outcome::Relaunch { TaskState::TaskKilled } else { status.state() },
+            state: if was_prevented { TaskState::TaskKilled } else { status.state() },
             message: status.message().to_owned(),
             exit_code: exit_code(status),
             hostname: Some(hostname),
@@ -371,22 +358,7 @@ impl TaskQueue {
     }
 }
 
-fn outcome(status: &TaskStatus, is_confirmed: bool) -> Outcome {
-    match status.state() {
-        TaskState::TaskFinished => Outcome::Final,
-        TaskState::TaskDropped => Outcome::Relaunch,
-        // A registered agent keeps a task until its updates are acknowledged, so it never had this one.
-        TaskState::TaskGone if !is_confirmed && status.message() == UNKNOWN_TASK_MESSAGE => Outcome::Relaunch,
-        TaskState::TaskUnknown | TaskState::TaskUnreachable => Outcome::Lost,
-        state if !is_terminal(state) => Outcome::Active,
-        _ if status.message() == KNOWN_TASK_MESSAGE => Outcome::CausePending,
-        _ if status.reason() == Reason::ContainerPreempted => Outcome::Relaunch,
-        _ if status.reason() == Reason::AgentDraining => Outcome::Lost,
-        TaskState::TaskLost | TaskState::TaskGone | TaskState::TaskGoneByOperator => Outcome::Lost,
-        _ => Outcome::Final,
-    }
-}
-
+/// Parses the message, because Mesos' API has no field for the exit status.
 fn exit_code(status: &TaskStatus) -> Option<i32> {
     match status.message().parse::<CommandExit>() {
         Ok(CommandExit::Exited(code)) => Some(code),

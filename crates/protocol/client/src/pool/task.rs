@@ -135,8 +135,8 @@ impl Task {
         self
     }
 
-    /// Allows further attempts if the agent is lost or drained. A lost agent may only be cut off, so two
-    /// attempts can then run at once. A command that fails is never repeated.
+    /// Allows further attempts if the machine reboots, is lost or is drained. A lost machine may only be cut
+    /// off, so two attempts can then run at once. A command that fails is never repeated.
     pub fn retries(mut self, retries: u32) -> Self {
         self.retries = retries;
         self

@@ -1,11 +1,16 @@
 //! Tests of the pool's decisions.
 
-use super::queue::{KNOWN_TASK_MESSAGE, PASSES_MAX, RELAUNCH_PAUSE, REPEAT_AFTER, UNKNOWN_TASK_MESSAGE};
+use mesarch_mesos_api::{ContentType, decode};
+use serde_json::{Value, json};
+
+use super::queue::{PASSES_MAX, RELAUNCH_PAUSE, REPEAT_AFTER};
 use super::*;
 use crate::builders::scalar;
-use crate::v1::{Offer, Resource, TaskInfo, TaskState, TaskStatus, task_status::Reason, value};
+use crate::v1::{Offer, Resource, TaskInfo, TaskState, TaskStatus, scheduler, value};
 
 const START: Duration = Duration::ZERO;
+/// Updates of a real cluster, without their ids and times. The tests of the Python pool read the same file.
+const RECORDED_ENDS: &str = include_str!("../../../../../ops/python/tests/recorded_ends.json");
 
 fn offer(hostname: &str) -> Offer {
     let ranges = Some(value::Ranges { range: vec![value::Range { begin: 7, end: 8 }] });
@@ -22,13 +27,9 @@ fn launch(queue: &mut TaskQueue) -> TaskInfo {
     queue.place(&offer("a"), START).pop().expect("a task waits")
 }
 
-fn status(info: &TaskInfo, state: TaskState, reason: Option<Reason>) -> TaskStatus {
-    let reason = reason.map(|reason| reason as i32);
-    TaskStatus { task_id: info.task_id.clone(), state: state as i32, reason, ..TaskStatus::default() }
-}
-
 fn report(queue: &mut TaskQueue, info: &TaskInfo, state: TaskState) -> Option<TaskEvent> {
-    queue.update(&status(info, state, None), START)
+    let status = TaskStatus { task_id: info.task_id.clone(), state: state as i32, ..TaskStatus::default() };
+    queue.update(&status, START)
 }
 
 fn result(event: Option<TaskEvent>) -> TaskResult {
@@ -117,35 +118,45 @@ fn local_tasks_come_first_but_do_not_starve_a_task_whose_host_is_dead() {
     assert_eq!(turn, Some(PASSES_MAX));
 }
 
-#[test]
-fn attempts_that_never_started_or_were_preempted_need_no_retry() {
-    let mut queue = TaskQueue::default();
-    queue.submit(task());
-    let mut info = launch(&mut queue);
-    for (state, reason, message) in [
-        (TaskState::TaskDropped, Reason::InvalidOffers, ""),
-        (TaskState::TaskGone, Reason::Reconciliation, UNKNOWN_TASK_MESSAGE),
-        (TaskState::TaskGone, Reason::ContainerPreempted, ""),
-    ] {
-        let update = TaskStatus { message: Some(message.to_owned()), ..status(&info, state, Some(reason)) };
-        assert_eq!(queue.update(&update, START), None);
-        info = queue.place(&offer("a"), RELAUNCH_PAUSE).pop().expect("the task waits again");
+/// Applies recorded updates to a task, the last one twice. Returns the result if the task has ended.
+fn replay(queue: &mut TaskQueue, info: &TaskInfo, updates: &[Value]) -> Option<TaskResult> {
+    let mut ended = None;
+    for update in updates.iter().chain(updates.last()) {
+        let mut event = json!({"type": "UPDATE", "update": {"status": update}});
+        event["update"]["status"]["task_id"] = json!({"value": info.task_id.value});
+        let event: scheduler::Event = decode(ContentType::Json, event.to_string().as_bytes()).unwrap();
 
-        assert_eq!(queue.update(&update, START), None);
-        assert_eq!(queue.demand(START), None, "a repeated update launches nothing");
+        if let Some(TaskEvent::Ended(_, result)) = queue.update(&event.update.unwrap().status, START) {
+            assert_eq!(ended.replace(result), None, "a task ends once");
+        }
     }
-    assert_eq!(result(report(&mut queue, &info, TaskState::TaskFinished)).attempts, 4);
+    ended
 }
 
 #[test]
-fn a_lost_task_runs_again_only_as_often_as_requested() {
-    for state in [TaskState::TaskUnknown, TaskState::TaskUnreachable, TaskState::TaskGone] {
+fn the_cause_of_an_end_decides_whether_a_task_runs_again() {
+    let cases: Vec<Value> = serde_json::from_str(RECORDED_ENDS).unwrap();
+    for (case, retries) in cases.iter().flat_map(|case| [(case, 0), (case, 1)]) {
+        let updates = case["updates"].as_array().unwrap();
+        let attempts = match case["end"].as_str().unwrap() {
+            "program" => Some(1),
+            "machine" => Some(1 + retries),
+            "no_start" | "preemption" => None,
+            other => panic!("unknown end {other}"),
+        };
+
         let mut queue = TaskQueue::default();
-        let number = queue.submit(task().retries(1));
-        for is_last in [false, true] {
-            let info = launch(&mut queue);
-            assert_eq!(report(&mut queue, &info, TaskState::TaskRunning), Some(TaskEvent::Started(number)));
-            assert_eq!(report(&mut queue, &info, state).is_some(), is_last, "{state:?}");
+        queue.submit(task().retries(retries));
+        let ended = (0..3).find_map(|_| {
+            let [info] = queue.place(&offer("a"), RELAUNCH_PAUSE).try_into().expect("one task waits");
+            replay(&mut queue, &info, updates)
+        });
+
+        assert_eq!(ended.as_ref().map(|ended| ended.attempts), attempts, "{} with {retries}", case["task"]);
+        assert_eq!(queue.demand(START).is_none(), ended.is_some(), "{}", case["task"]);
+        if let Some(ended) = ended {
+            assert_eq!(json!(ended.exit_code), case["exit_code"], "{}", case["task"]);
+            assert_eq!(json!(ended.message), updates.last().unwrap()["message"], "{}", case["task"]);
         }
     }
 }
@@ -179,20 +190,6 @@ fn reconciliation_repeats_until_it_is_answered_and_after_each_subscription() {
 }
 
 #[test]
-fn a_failure_is_final_and_has_the_exit_code_from_the_agent() {
-    let mut queue = TaskQueue::default();
-    queue.submit(task().retries(1));
-    let info = launch(&mut queue);
-    let mut answer = status(&info, TaskState::TaskFailed, Some(Reason::Reconciliation));
-    answer.message = Some(KNOWN_TASK_MESSAGE.to_owned());
-    assert_eq!(queue.update(&answer, START), None);
-
-    let mut update = status(&info, TaskState::TaskFailed, None);
-    update.message = Some("Command exited with status 3".to_owned());
-    assert_eq!(result(queue.update(&update, START)).exit_code, Some(3));
-}
-
-#[test]
 fn a_cancelled_task_is_killed_repeatedly_and_never_launched_again() {
     let mut queue = TaskQueue::default();
     let launched = queue.submit(task());
@@ -211,8 +208,12 @@ fn a_cancelled_task_is_killed_repeatedly_and_never_launched_again() {
 #[test]
 fn invalid_tasks_are_refused() {
     let empty = Task::program(Vec::<String>::new());
-    for (task, word) in [(task().cpus(f64::NAN), "cpus"), (task().mem_mb(0.0), "mem_mb"), (empty, "program")]
-    {
+    for (task, word) in [
+        (task().cpus(f64::NAN), "cpus"),
+        (task().mem_mb(0.0), "mem_mb"),
+        (task().mem_mb(1e18), "mem_mb"),
+        (empty, "program"),
+    ] {
         assert!(task.validate().unwrap_err().to_string().contains(word));
     }
 }
@@ -238,14 +239,6 @@ fn a_dropped_launch_is_not_repeated_at_once() {
     let info = launch(&mut queue);
     report(&mut queue, &info, TaskState::TaskDropped);
     assert_eq!([START, RELAUNCH_PAUSE].map(|now| queue.place(&offer("a"), now).len()), [0, 1]);
-}
-
-#[test]
-fn a_task_on_a_forgotten_agent_may_have_run_and_needs_a_retry() {
-    let mut queue = TaskQueue::default();
-    queue.submit(task());
-    let info = launch(&mut queue);
-    assert_eq!(result(report(&mut queue, &info, TaskState::TaskUnknown)).state, TaskState::TaskUnknown);
 }
 
 #[test]
