@@ -107,6 +107,18 @@ async fn a_preempted_task_runs_again_until_it_is_cancelled() -> Result<()> {
     .await
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn later_tasks_pass_one_that_fits_no_agent() -> Result<()> {
+    let cluster = start(1).await?;
+    let pool = Pool::connect(options(&cluster)).await?;
+    pool.submit(Task::shell("true").cpus(1e9).mem_mb(1e9).gpus(u32::MAX))?;
+
+    let ended = result(&pool.submit(Task::shell("true"))?).await?;
+    ensure!(ended.is_success(), "{ended:?}");
+    Ok(pool.close().await?)
+}
+
 mod long {
     use super::*;
 

@@ -1,7 +1,7 @@
 //! The background task of a pool. It passes events to the queue, and sends the calls that the queue asks for.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -21,7 +21,6 @@ pub(super) struct Driver {
     shared: Arc<Shared>,
     calls: Calls,
     framework: FrameworkInfo,
-    started: Instant,
     /// The demand that the masters know. `None` while offers are suppressed.
     declared: Option<Demand>,
     /// True if a failed call may have changed the declared demand.
@@ -35,7 +34,6 @@ impl Driver {
             shared,
             calls,
             framework,
-            started: Instant::now(),
             declared: None,
             is_declaration_uncertain: false,
             to_decline: Vec::new(),
@@ -57,7 +55,6 @@ impl Driver {
                 _ = ticks.tick() => is_tick = true,
             }
 
-            self.warn_of_blocking_task(&scheduler);
             match self.send_calls(is_tick).await {
                 Ok(()) => {}
                 Err(error @ CallError::Refused { .. }) => break error,
@@ -66,14 +63,6 @@ impl Driver {
             }
         };
         self.shared.state.lock().fail(PoolError::Call(error));
-    }
-
-    fn warn_of_blocking_task(&self, scheduler: &Scheduler) {
-        let Some((id, _)) = scheduler.subscription() else { return };
-        let warning = self.shared.state.lock().queue.take_warning(self.started.elapsed());
-        if let Some(warning) = warning {
-            tracing::warn!("{warning}. See `mesarch describe framework {}`", id.value);
-        }
     }
 
     async fn handle(&mut self, event: Event) {
@@ -91,13 +80,13 @@ impl Driver {
 
     fn update(&self, status: &TaskStatus) {
         let mut state = self.shared.state.lock();
-        if let Some(event) = state.queue.update(status, self.started.elapsed()) {
+        if let Some(event) = state.queue.update(status, self.shared.now()) {
             state.publish(event);
         }
     }
 
     async fn answer(&mut self, offer: Offer) {
-        let task_infos = self.shared.state.lock().queue.place(&offer, self.started.elapsed());
+        let task_infos = self.shared.state.lock().queue.place(&offer, self.shared.now());
         if task_infos.is_empty() {
             self.to_decline.push(offer.id);
             return;
@@ -142,7 +131,7 @@ impl Driver {
 
     async fn reconcile_and_kill(&self) -> Result<(), CallError> {
         // With the agent's id, the answer tells a lost launch from a lost agent.
-        let due = self.shared.state.lock().queue.due_reconciliations(self.started.elapsed());
+        let due = self.shared.state.lock().queue.due_reconciliations(self.shared.now());
         let mut tasks = Vec::new();
         for id in due {
             let agent_id = self.shared.state.lock().queue.agent_of(&id);
@@ -152,7 +141,7 @@ impl Driver {
             self.calls.reconcile(tasks).await?;
         }
 
-        let due = self.shared.state.lock().queue.due_kills(self.started.elapsed());
+        let due = self.shared.state.lock().queue.due_kills(self.shared.now());
         for id in due {
             self.calls.kill(&id, None, None).await?;
         }
@@ -161,7 +150,7 @@ impl Driver {
 
     /// Tells the masters which offers the pool needs. The scheduler restores this after a failover.
     async fn declare_demand(&mut self) -> Result<(), CallError> {
-        let demand = self.shared.state.lock().queue.demand(self.started.elapsed());
+        let demand = self.shared.state.lock().queue.demand(self.shared.now());
         if demand == self.declared && !self.is_declaration_uncertain {
             return Ok(());
         }

@@ -49,12 +49,15 @@
 //! framework wants. When 100 tasks have passed the oldest one, it comes first.
 //!
 //! The pool asks only for offers that fit its oldest waiting task, so that the masters gather room for a
-//! large task. A task that fits no agent therefore blocks the later ones until you cancel it.
-//! After 30 s, the pool logs a warning with `tracing`. `mesarch describe framework NAME` says why it waits.
+//! large task. If that takes 30 s, the pool logs a warning with `tracing`, and `mesarch describe framework
+//! NAME` says why it waits. A task that fits no agent waits until such an agent joins. A warning names it,
+//! and later tasks pass it.
 
+mod agent_sizes;
 mod batch;
 mod driver;
 mod end;
+mod monitor;
 #[doc(hidden)]
 pub mod queue;
 mod task;
@@ -63,7 +66,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mesarch_proto::security::{Empty, Team, security_client::SecurityClient};
 use mesarch_types::Role;
@@ -72,10 +75,11 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use crate::operator::{Delivery, Operator};
-use crate::scheduler::{Calls, Options, Scheduler};
+use crate::scheduler::{Calls, Event, Options, Scheduler};
 use crate::v1::FrameworkInfo;
 use crate::{Access, CallError, OperatorError, ResolveError, builders, master_discovery};
 use driver::Driver;
+use monitor::Monitor;
 use queue::{TaskEvent, TaskNumber, TaskQueue};
 pub use task::{Task, TaskResult};
 
@@ -183,16 +187,29 @@ impl Pool {
     pub async fn connect(options: PoolOptions) -> Result<Self, PoolError> {
         let teams = options.teams().await.map_err(|error| PoolError::Teams(Arc::new(error)))?;
         let framework = options.framework(&teams)?;
+        let operator = Operator::new(options.masters.clone()).with_access(options.access.clone());
         let subscription = Options {
             access: options.access,
             suppressed_roles: framework.roles.clone(),
             ..Options::new(options.masters, framework.clone())
         };
-        let scheduler = Scheduler::connect(subscription).await.map_err(CallError::Ended)?;
+        let mut scheduler = Scheduler::connect(subscription).await.map_err(CallError::Ended)?;
+        let Event::Subscribed { framework: id, .. } = scheduler.next().await.map_err(CallError::Ended)?
+        else {
+            unreachable!("`connect` promises this as the first event");
+        };
 
-        let shared = Arc::new(Shared::default());
+        let shared =
+            Arc::new(Shared { state: Mutex::default(), submitted: Notify::new(), started: Instant::now() });
         let calls = scheduler.calls();
-        let driver = tokio::spawn(Driver::new(shared.clone(), calls.clone(), framework).run(scheduler));
+        let driver = Driver::new(shared.clone(), calls.clone(), framework);
+        let monitor = Monitor { shared: shared.clone(), operator, framework: id };
+        let driver = tokio::spawn(async {
+            tokio::select! {
+                () = driver.run(scheduler) => {}
+                never = monitor.run() => match never {},
+            }
+        });
         Ok(Self { name: options.name, shared, calls, driver })
     }
 
@@ -209,7 +226,7 @@ impl Pool {
             return Err(PoolError::Full);
         }
 
-        let number = state.queue.submit(task);
+        let number = state.queue.submit(task, self.shared.now());
         let (sender, progress) = watch::channel(Progress::default());
         state.progress.insert(number, sender);
         self.shared.submitted.notify_one();
@@ -283,10 +300,18 @@ struct Progress {
 }
 
 /// Shared by a pool, its handles and its driver.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Shared {
     state: Mutex<PoolState>,
     submitted: Notify,
+    started: Instant,
+}
+
+impl Shared {
+    /// The time for the queue.
+    fn now(&self) -> Duration {
+        self.started.elapsed()
+    }
 }
 
 #[derive(Debug, Default)]

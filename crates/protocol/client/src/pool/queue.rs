@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mesarch_mesos_api::command_exit::CommandExit;
 
+use super::agent_sizes::AgentSizes;
 use super::batch::Batch;
 use super::end::{End, end_of};
 pub use super::task::Size;
@@ -26,6 +27,8 @@ pub(super) const REPEAT_AFTER: Duration = Duration::from_secs(2);
 pub(super) const RELAUNCH_PAUSE: Duration = Duration::from_millis(500);
 /// Time for which a task without GPUs waits for an agent without GPUs.
 const GPU_AGENTS_AFTER: Duration = Duration::from_secs(2);
+/// Time at the front of the queue after which the pool checks whether any agent is large enough for a task.
+const LIST_AGENTS_AFTER: Duration = Duration::from_secs(2);
 /// Time at the front of the queue after which a task causes a warning.
 const WARN_AFTER: Duration = Duration::from_secs(30);
 
@@ -42,6 +45,13 @@ pub struct Demand {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TaskNumber(u64);
 
+/// The key by which the waiting tasks are sorted. Those that fit no agent come last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    is_too_large: bool,
+    number: TaskNumber,
+}
+
 /// A change that the owner of a task can wait for.
 #[derive(Debug, PartialEq, Eq)]
 pub enum TaskEvent {
@@ -55,10 +65,11 @@ pub enum TaskEvent {
 #[derive(Debug, Default)]
 pub struct TaskQueue {
     submitted: u64,
-    waiting: BTreeMap<TaskNumber, Entry>,
+    waiting: BTreeMap<Position, Entry>,
     /// The launched attempts, by task id.
     attempts: BTreeMap<String, Attempt>,
     hosts: HostHistory,
+    agents: AgentSizes,
 }
 
 #[derive(Debug)]
@@ -127,7 +138,7 @@ struct Attempt {
 
 impl TaskQueue {
     /// Queues a valid task.
-    pub fn submit(&mut self, task: Task) -> TaskNumber {
+    pub fn submit(&mut self, task: Task, now: Duration) -> TaskNumber {
         self.submitted += 1;
         let number = TaskNumber(self.submitted);
         let entry = Entry {
@@ -141,8 +152,16 @@ impl TaskQueue {
             has_warned: false,
             passes: 0,
         };
-        self.waiting.insert(number, entry);
+        self.enqueue(entry, now);
         number
+    }
+
+    fn enqueue(&mut self, entry: Entry, now: Duration) {
+        let is_too_large = self.agents.excludes(&entry.task, now);
+        if is_too_large {
+            self.agents.warn_of(&entry.task);
+        }
+        self.waiting.insert(Position { is_too_large, number: entry.number }, entry);
     }
 
     pub(super) fn cancel(&mut self, number: TaskNumber) -> Option<TaskEvent> {
@@ -152,7 +171,8 @@ impl TaskQueue {
             }
         }
 
-        let entry = self.waiting.remove(&number)?;
+        let positions = [false, true].map(|is_too_large| Position { is_too_large, number });
+        let entry = positions.iter().find_map(|position| self.waiting.remove(position))?;
         let result = TaskResult {
             state: TaskState::TaskKilled,
             message: "Cancelled while it waited for an offer".to_owned(),
@@ -171,25 +191,47 @@ impl TaskQueue {
         Some(Demand { size, accepts_gpu_agents: size.gpus > 0 || waited >= GPU_AGENTS_AFTER })
     }
 
-    /// Returns a warning if one task has been at the front of the queue for long, at most once for each task.
-    pub(super) fn take_warning(&mut self, now: Duration) -> Option<String> {
+    /// Returns true if [`Self::set_agents`] should be called.
+    pub(super) fn needs_agents(&mut self, now: Duration) -> bool {
+        let has_too_large = self.waiting.last_key_value().is_some_and(|(position, _)| position.is_too_large);
+        let has_waited = self.oldest(now).is_some_and(|(_, waited)| waited >= LIST_AGENTS_AFTER);
+        !self.agents.is_valid(now) && (has_too_large || has_waited)
+    }
+
+    /// Moves the tasks that fit none of these agents behind all others.
+    pub(super) fn set_agents(&mut self, sizes: Vec<Size>, now: Duration) {
+        self.agents.set(sizes, now);
+        for (position, entry) in std::mem::take(&mut self.waiting) {
+            let is_too_large = self.agents.excludes(&entry.task, now);
+            if is_too_large && !position.is_too_large {
+                self.agents.warn_of(&entry.task);
+            }
+            self.waiting.insert(Position { is_too_large, ..position }, entry);
+        }
+    }
+
+    /// Returns a warning for each size of the tasks that were newly found to fit no agent.
+    pub(super) fn take_size_warnings(&mut self) -> Vec<String> {
+        self.agents.take_warnings()
+    }
+
+    /// Returns a warning if one task has been first in line for long, at most once for each task.
+    pub(super) fn take_wait_warning(&mut self, now: Duration) -> Option<String> {
+        let is_too_large = self.waiting.first_key_value()?.0.is_too_large;
         let (entry, waited) = self.oldest(now)?;
-        if entry.has_warned || waited < WARN_AFTER.saturating_add(entry.task.locality_wait) {
+        if is_too_large || entry.has_warned || waited < WARN_AFTER.saturating_add(entry.task.locality_wait) {
             return None;
         }
 
         entry.has_warned = true;
-        let name = entry.task.name.as_deref().unwrap_or_default();
-        let Size { cpus, mem_mb, gpus } = entry.task.size;
+        let task = entry.task.description();
         Some(format!(
-            "the task {name} (cpus {cpus}, mem {mem_mb} MB, gpus {gpus}, ports {}) has found no room \
-             for {} s, and can block later tasks; cancel it if it fits no agent",
-            entry.task.ports,
+            "{task} has found no room for {} s, and later tasks may wait behind it",
             waited.as_secs()
         ))
     }
 
-    /// Returns the oldest waiting task, and its time at the front of the queue.
+    /// Returns the task that is first in line, and its time at the front of the queue.
     fn oldest(&mut self, now: Duration) -> Option<(&mut Entry, Duration)> {
         let entry = self.waiting.values_mut().next()?;
         let waited = now.saturating_sub(*entry.oldest_since.get_or_insert(now));
@@ -226,7 +268,7 @@ impl TaskQueue {
         batch.tasks
     }
 
-    fn try_launch(&mut self, position: TaskNumber, batch: &mut Batch<'_>, now: Duration) {
+    fn try_launch(&mut self, position: Position, batch: &mut Batch<'_>, now: Duration) {
         let offer = batch.offer;
         let Some(entry) = self.waiting.get_mut(&position) else { return };
         if now < entry.ready_at || !batch.has_room_for(entry.task.size) {
@@ -242,7 +284,7 @@ impl TaskQueue {
         }
     }
 
-    fn record_launch(&mut self, position: TaskNumber, id: String, offer: &Offer, now: Duration) {
+    fn record_launch(&mut self, position: Position, id: String, offer: &Offer, now: Duration) {
         if let Some(first) = self.waiting.values_mut().next() {
             first.passes = first.passes.saturating_add(1);
         }
@@ -314,7 +356,7 @@ impl TaskQueue {
             entry.ready_at = now + RELAUNCH_PAUSE;
         }
         if end != End::Program && !is_cancelled && entry.losses <= entry.task.retries {
-            self.waiting.insert(entry.number, entry);
+            self.enqueue(entry, now);
             return None;
         }
 

@@ -156,6 +156,13 @@ impl Task {
         self.preferred_hosts.is_empty() || self.preferred_hosts.iter().any(|host| host == hostname)
     }
 
+    /// Names the task and its resources, for warnings.
+    pub(super) fn description(&self) -> String {
+        let name = self.name.as_deref().unwrap_or_default();
+        let Size { cpus, mem_mb, gpus } = self.size;
+        format!("the task {name} (cpus {cpus}, mem {mem_mb} MB, gpus {gpus}, ports {})", self.ports)
+    }
+
     pub(super) fn validate(&self) -> Result<(), PoolError> {
         for (field, amount) in [("cpus", self.size.cpus), ("mem_mb", self.size.mem_mb)] {
             if !(AMOUNT_MIN..=AMOUNT_MAX).contains(&amount) {

@@ -3,7 +3,8 @@
 use mesarch_mesos_api::{ContentType, decode};
 use serde_json::{Value, json};
 
-use super::queue::{PASSES_MAX, RELAUNCH_PAUSE, REPEAT_AFTER};
+use super::agent_sizes::AGENTS_VALID;
+use super::queue::{PASSES_MAX, RELAUNCH_PAUSE, REPEAT_AFTER, Size};
 use super::*;
 use crate::builders::scalar;
 use crate::v1::{Offer, Resource, TaskInfo, TaskState, TaskStatus, scheduler, value};
@@ -43,7 +44,7 @@ fn result(event: Option<TaskEvent>) -> TaskResult {
 fn an_offer_gets_the_oldest_tasks_that_fit_and_each_port_once() {
     let mut queue = TaskQueue::default();
     for cpus in [3.0, 2.0, 0.5, 0.25] {
-        queue.submit(task().cpus(cpus).ports(1));
+        queue.submit(task().cpus(cpus).ports(1), START);
     }
 
     let launched = queue.place(&offer("a"), START);
@@ -59,7 +60,7 @@ fn an_offer_gets_the_oldest_tasks_that_fit_and_each_port_once() {
 fn the_wait_for_a_preferred_host_starts_with_the_first_skipped_offer() {
     let mut queue = TaskQueue::default();
     for host in ["a", "absent"] {
-        queue.submit(task().prefer([host], Duration::from_secs(5)));
+        queue.submit(task().prefer([host], Duration::from_secs(5)), START);
     }
     for (host, seconds, launches) in [("b", 100, 0), ("a", 101, 1), ("b", 104, 0), ("b", 105, 1)] {
         assert_eq!(queue.place(&offer(host), Duration::from_secs(seconds)).len(), launches, "at {seconds} s");
@@ -81,7 +82,7 @@ fn launched_id(queue: &mut TaskQueue, host: &str, seconds: u64) -> Option<String
 fn a_local_launch_restarts_the_wait_only_of_tasks_that_prefer_its_host() {
     let mut queue = TaskQueue::default();
     for host in ["b", "b", "dead"] {
-        queue.submit(near(host));
+        queue.submit(near(host), START);
     }
 
     let expected =
@@ -95,7 +96,7 @@ fn a_local_launch_restarts_the_wait_only_of_tasks_that_prefer_its_host() {
 fn while_other_tasks_start_locally_a_task_takes_only_room_that_has_returned() {
     let mut queue = TaskQueue::default();
     for host in ["dead", "b"] {
-        queue.submit(near(host));
+        queue.submit(near(host), START);
     }
     assert_eq!(launched_id(&mut queue, "a", 0), None);
     assert_eq!(launched_id(&mut queue, "b", 10).as_deref(), Some("task-2-1"));
@@ -108,9 +109,9 @@ fn while_other_tasks_start_locally_a_task_takes_only_room_that_has_returned() {
 #[test]
 fn local_tasks_come_first_but_do_not_starve_a_task_whose_host_is_dead() {
     let mut queue = TaskQueue::default();
-    queue.submit(near("dead"));
+    queue.submit(near("dead"), START);
     for _ in 0..2 * PASSES_MAX {
-        queue.submit(near("b"));
+        queue.submit(near("b"), START);
     }
     assert_eq!(launched_id(&mut queue, "a", 0), None);
 
@@ -146,7 +147,7 @@ fn the_cause_of_an_end_decides_whether_a_task_runs_again() {
         };
 
         let mut queue = TaskQueue::default();
-        queue.submit(task().retries(retries));
+        queue.submit(task().retries(retries), START);
         let ended = (0..3).find_map(|_| {
             let [info] = queue.place(&offer("a"), RELAUNCH_PAUSE).try_into().expect("one task waits");
             replay(&mut queue, &info, updates)
@@ -164,7 +165,7 @@ fn the_cause_of_an_end_decides_whether_a_task_runs_again() {
 #[test]
 fn an_attempt_that_was_given_up_is_killed_when_it_returns() {
     let mut queue = TaskQueue::default();
-    queue.submit(task().retries(1));
+    queue.submit(task().retries(1), START);
     let first = launch(&mut queue);
     report(&mut queue, &first, TaskState::TaskUnreachable);
     launch(&mut queue);
@@ -179,7 +180,7 @@ fn an_attempt_that_was_given_up_is_killed_when_it_returns() {
 #[test]
 fn reconciliation_repeats_until_it_is_answered_and_after_each_subscription() {
     let mut queue = TaskQueue::default();
-    queue.submit(task());
+    queue.submit(task(), START);
     let info = launch(&mut queue);
     assert_eq!([0, 1, 1, 2].map(|round| queue.due_reconciliations(REPEAT_AFTER * round).len()), [0, 1, 0, 1]);
 
@@ -192,9 +193,9 @@ fn reconciliation_repeats_until_it_is_answered_and_after_each_subscription() {
 #[test]
 fn a_cancelled_task_is_killed_repeatedly_and_never_launched_again() {
     let mut queue = TaskQueue::default();
-    let launched = queue.submit(task());
+    let launched = queue.submit(task(), START);
     let info = launch(&mut queue);
-    let waiting = queue.submit(task());
+    let waiting = queue.submit(task(), START);
 
     assert_eq!(result(queue.cancel(waiting)).attempts, 0);
     assert!(queue.due_kills(START).is_empty());
@@ -235,7 +236,7 @@ fn the_only_team_gives_the_role_and_the_masters_choose_the_user() {
 #[test]
 fn a_dropped_launch_is_not_repeated_at_once() {
     let mut queue = TaskQueue::default();
-    queue.submit(task());
+    queue.submit(task(), START);
     let info = launch(&mut queue);
     report(&mut queue, &info, TaskState::TaskDropped);
     assert_eq!([START, RELAUNCH_PAUSE].map(|now| queue.place(&offer("a"), now).len()), [0, 1]);
@@ -244,20 +245,47 @@ fn a_dropped_launch_is_not_repeated_at_once() {
 #[test]
 fn a_task_without_room_accepts_agents_with_gpus_and_then_causes_one_warning() {
     let mut queue = TaskQueue::default();
-    queue.submit(task().name("huge").cpus(99.0));
+    queue.submit(task().name("huge").cpus(99.0), START);
     assert!(!queue.demand(Duration::from_secs(100)).unwrap().accepts_gpu_agents);
     assert!(queue.demand(Duration::from_secs(102)).unwrap().accepts_gpu_agents);
 
-    assert_eq!(queue.take_warning(Duration::from_secs(129)), None);
-    assert!(queue.take_warning(Duration::from_secs(130)).unwrap().contains("huge (cpus 99,"));
-    assert_eq!(queue.take_warning(Duration::from_secs(200)), None);
+    assert_eq!(queue.take_wait_warning(Duration::from_secs(129)), None);
+    assert!(queue.take_wait_warning(Duration::from_secs(130)).unwrap().contains("huge (cpus 99,"));
+    assert_eq!(queue.take_wait_warning(Duration::from_secs(200)), None);
+}
+
+#[test]
+fn only_tasks_that_fit_no_agent_are_passed_and_only_until_such_an_agent_joins() {
+    let mut queue = TaskQueue::default();
+    let huge = task().name("huge").cpus(8.0).mem_mb(2000.0);
+    for task in [huge.clone(), huge, task().cpus(4.0), task()] {
+        queue.submit(task, START);
+    }
+    let now = Duration::from_secs(2);
+    assert_eq!([START, now].map(|now| queue.needs_agents(now)), [false, true]);
+
+    let agent = |cpus, mem_mb| Size { cpus, mem_mb, gpus: 0 };
+    queue.set_agents(vec![agent(8.0, 1000.0), agent(4.0, 2000.0)], now);
+    assert_eq!(queue.demand(now).unwrap().size.cpus, 4.0);
+    let [warning] = queue.take_size_warnings().try_into().unwrap();
+    assert!(warning.contains("huge (cpus 8, mem 2000 MB, gpus 0, ports 0) fits no agent"), "{warning}");
+
+    let late = queue.submit(task().name("late").gpus(1), now);
+    let [warning] = queue.take_size_warnings().try_into().unwrap();
+    assert!(warning.contains("the task late"), "{warning}");
+    assert_eq!(result(queue.cancel(late)).attempts, 0);
+
+    let later = now + AGENTS_VALID;
+    assert_eq!([AGENTS_VALID, later].map(|now| queue.needs_agents(now)), [false, true]);
+    queue.set_agents(vec![agent(8.0, 2000.0)], later);
+    assert_eq!(queue.demand(later).unwrap().size.cpus, 8.0);
 }
 
 #[test]
 fn large_tasks_are_spread_over_several_calls_or_refused() {
     let mut queue = TaskQueue::default();
     for _ in 0..3 {
-        queue.submit(task().env("A", "x".repeat(600_000)));
+        queue.submit(task().env("A", "x".repeat(600_000)), START);
     }
     assert_eq!(queue.place(&offer("a"), START).len(), 2);
     assert_eq!(queue.place(&offer("a"), START).len(), 1);

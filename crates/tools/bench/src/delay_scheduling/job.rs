@@ -55,7 +55,7 @@ impl Job {
         let mut queue = TaskQueue::default();
         for (block, replicas) in file.replicas.iter().enumerate() {
             let task = Task::shell("scan").name(block.to_string()).cpus(1.0).mem_mb(SLOT_MB as f64);
-            queue.submit(task.prefer(replicas.iter().copied().map(hostname), duration(wait)));
+            queue.submit(task.prefer(replicas.iter().copied().map(hostname), duration(wait)), Duration::ZERO);
         }
         Self { file: file.clone(), queue, remaining: file.replicas.len(), local: 0, finished_at: None }
     }

@@ -1,0 +1,83 @@
+//! Finds out why the tasks of a pool wait, and logs it. This runs beside the driver, whose calls can block.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::Shared;
+use super::task::Size;
+use crate::OperatorError;
+use crate::operator::Operator;
+use crate::v1::FrameworkId;
+
+const TICK: Duration = Duration::from_millis(500);
+/// Pause after a failed request for the list of the agents.
+const LIST_RETRY_PAUSE: Duration = Duration::from_secs(5);
+/// The states of the agents that take tasks, or that may soon do so again without an operator.
+const USABLE_AGENT_STATES: [&str; 4] = ["active", "full", "unresponsive", "disconnected"];
+
+pub(super) struct Monitor {
+    pub(super) shared: Arc<Shared>,
+    pub(super) operator: Operator,
+    pub(super) framework: FrameworkId,
+}
+
+impl Monitor {
+    pub(super) async fn run(self) -> Infallible {
+        loop {
+            sleep(TICK).await;
+            self.check_sizes().await;
+            self.check_wait();
+        }
+    }
+
+    async fn check_sizes(&self) {
+        let needs_agents = self.shared.state.lock().queue.needs_agents(self.shared.now());
+        if needs_agents {
+            match agent_sizes(&self.operator).await {
+                Ok(sizes) => {
+                    self.shared.state.lock().queue.set_agents(sizes, self.shared.now());
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "cannot list the agents");
+                    sleep(LIST_RETRY_PAUSE).await;
+                }
+            }
+        }
+
+        let warnings = self.shared.state.lock().queue.take_size_warnings();
+        for warning in warnings {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    fn check_wait(&self) {
+        let warning = self.shared.state.lock().queue.take_wait_warning(self.shared.now());
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}. See `mesarch describe framework {}`", self.framework.value);
+        }
+    }
+}
+
+/// Returns the total resources of the usable agents. This uses the JSON API, because the future of
+/// [`Operator::list_all`] is not `Send`.
+async fn agent_sizes(operator: &Operator) -> Result<Vec<Size>, OperatorError> {
+    let mut sizes = Vec::new();
+    let mut path = "/v1/agents".to_owned();
+    loop {
+        let page = operator.get_json(&path).await?;
+        for agent in page["items"].as_array().into_iter().flatten() {
+            if agent["state"].as_str().is_some_and(|state| USABLE_AGENT_STATES.contains(&state)) {
+                let amount = |name: &str| agent["resources"][name].as_f64().unwrap_or_default();
+                sizes.push(Size { cpus: amount("cpus"), mem_mb: amount("mem"), gpus: amount("gpus") as u32 });
+            }
+        }
+
+        match page["next_page"].as_str() {
+            Some(next) if !next.is_empty() => path = format!("/v1/agents?page={next}"),
+            Some(_) | None => return Ok(sizes),
+        }
+    }
+}
