@@ -173,7 +173,8 @@ impl PoolOptions {
 
 /// A framework that runs submitted tasks; see the [module](self).
 ///
-/// End it with [`Pool::close`]. The tasks of a dropped pool run until its failover timeout has passed.
+/// End it with [`Pool::close`]. A dropped pool logs a warning if it has tasks. Those that wait never start,
+/// and the others run until its failover timeout has passed.
 #[derive(Debug)]
 pub struct Pool {
     name: String,
@@ -203,7 +204,7 @@ impl Pool {
             Arc::new(Shared { state: Mutex::default(), submitted: Notify::new(), started: Instant::now() });
         let calls = scheduler.calls();
         let driver = Driver::new(shared.clone(), calls.clone(), framework);
-        let monitor = Monitor { shared: shared.clone(), operator, framework: id };
+        let monitor = Monitor { shared: shared.clone(), calls: calls.clone(), operator, framework: id };
         let driver = tokio::spawn(async {
             tokio::select! {
                 () = driver.run(scheduler) => {}
@@ -243,7 +244,15 @@ impl Pool {
 impl Drop for Pool {
     fn drop(&mut self) {
         self.driver.abort();
-        self.shared.state.lock().fail(PoolError::Closed);
+
+        let mut state = self.shared.state.lock();
+        if !state.progress.is_empty() {
+            let tasks = state.progress.len();
+            tracing::warn!(
+                "the pool was dropped before {tasks} of its tasks had ended; await their results first"
+            );
+        }
+        state.fail(PoolError::Closed);
     }
 }
 

@@ -10,9 +10,12 @@ use super::Shared;
 use super::task::Size;
 use crate::OperatorError;
 use crate::operator::Operator;
+use crate::scheduler::Calls;
 use crate::v1::FrameworkId;
 
 const TICK: Duration = Duration::from_millis(500);
+/// Time without a subscription after which the pool logs a warning.
+const OUTAGE_WARNING_AFTER: Duration = Duration::from_secs(10);
 /// Pause after a failed request for the list of the agents.
 const LIST_RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// The states of the agents that take tasks, or that may soon do so again without an operator.
@@ -20,16 +23,30 @@ const USABLE_AGENT_STATES: [&str; 4] = ["active", "full", "unresponsive", "disco
 
 pub(super) struct Monitor {
     pub(super) shared: Arc<Shared>,
+    pub(super) calls: Calls,
     pub(super) operator: Operator,
     pub(super) framework: FrameworkId,
 }
 
 impl Monitor {
     pub(super) async fn run(self) -> Infallible {
+        // `None` after the warning about the present outage.
+        let mut warn_at = Some(OUTAGE_WARNING_AFTER);
         loop {
             sleep(TICK).await;
-            self.check_sizes().await;
-            self.check_wait();
+            let Some(error) = self.calls.search_error() else {
+                self.check_sizes().await;
+                self.check_wait().await;
+                warn_at = Some(self.shared.now() + OUTAGE_WARNING_AFTER);
+                continue;
+            };
+
+            if warn_at.is_some_and(|at| at <= self.shared.now()) {
+                tracing::warn!(
+                    "cannot subscribe at a leading master, so no task can start; still trying. {error}"
+                );
+                warn_at = None;
+            }
         }
     }
 
@@ -53,9 +70,12 @@ impl Monitor {
         }
     }
 
-    fn check_wait(&self) {
+    async fn check_wait(&self) {
         let warning = self.shared.state.lock().queue.take_wait_warning(self.shared.now());
-        if let Some(warning) = warning {
+        // A stream can outlast its master, and room is then not what the task lacks.
+        if let Some(warning) = warning
+            && self.operator.leader().await.is_ok()
+        {
             tracing::warn!("{warning}. See `mesarch describe framework {}`", self.framework.value);
         }
     }

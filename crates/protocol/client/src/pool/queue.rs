@@ -215,7 +215,7 @@ impl TaskQueue {
         self.agents.take_warnings()
     }
 
-    /// Returns a warning if one task has been first in line for long, at most once for each task.
+    /// Returns a warning if one task has been first in line for long, at most once in each subscription.
     pub(super) fn take_wait_warning(&mut self, now: Duration) -> Option<String> {
         let is_too_large = self.waiting.first_key_value()?.0.is_too_large;
         let (entry, waited) = self.oldest(now)?;
@@ -313,6 +313,12 @@ impl TaskQueue {
     pub(super) fn subscribed(&mut self) {
         for attempt in self.attempts.values_mut() {
             attempt.reconcile_at = Some(Duration::ZERO);
+        }
+
+        // The time without a leader is no wait for room.
+        if let Some(first) = self.waiting.values_mut().next() {
+            first.oldest_since = None;
+            first.has_warned = false;
         }
     }
 

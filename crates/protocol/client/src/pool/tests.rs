@@ -7,6 +7,7 @@ use super::agent_sizes::AGENTS_VALID;
 use super::queue::{PASSES_MAX, RELAUNCH_PAUSE, REPEAT_AFTER, Size};
 use super::*;
 use crate::builders::scalar;
+use crate::scheduler::fake_master::FakeMaster;
 use crate::v1::{Offer, Resource, TaskInfo, TaskState, TaskStatus, scheduler, value};
 
 const START: Duration = Duration::ZERO;
@@ -291,4 +292,49 @@ fn large_tasks_are_spread_over_several_calls_or_refused() {
     assert_eq!(queue.place(&offer("a"), START).len(), 1);
 
     assert!(Task::shell("x".repeat(2 << 20)).validate().unwrap_err().to_string().contains("limit"));
+}
+
+#[test]
+fn the_time_without_a_leader_is_no_wait_for_room() {
+    let mut queue = TaskQueue::default();
+    queue.submit(task(), START);
+    queue.take_wait_warning(START);
+    queue.subscribed();
+    let warns =
+        [100, 129, 130].map(|seconds| queue.take_wait_warning(Duration::from_secs(seconds)).is_some());
+    assert_eq!(warns, [false, false, true]);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_pool_warns_of_dead_masters_and_of_tasks_that_it_abandons() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
+    let _guard = tracing::subscriber::set_default(subscriber);
+    let log = || std::fs::read_to_string(file.path()).unwrap();
+
+    let mut master = FakeMaster::start().await;
+    let address = master.address.clone();
+    let accept = async {
+        let request = master.request().await;
+        request.subscribed("s1", "F1").await;
+        request
+    };
+    let (pool, stream) = tokio::join!(
+        Pool::connect(PoolOptions::new("test", vec![address.clone()], Access::default())),
+        accept
+    );
+    let pool = pool.unwrap();
+    drop((stream, master));
+    pool.submit(task()).unwrap();
+
+    let warned = async {
+        while !log().contains(&format!("still trying. {address}")) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(120), warned).await.expect("the pool names its master");
+
+    drop(pool);
+    assert!(log().contains("dropped before 1 of its tasks had ended"), "{}", log());
 }

@@ -383,6 +383,14 @@ impl Calls {
         }
     }
 
+    /// Returns the result of the last attempt to subscribe, while the SDK searches for the leader.
+    pub(crate) fn search_error(&self) -> Option<String> {
+        match &*self.shared.phase.borrow() {
+            Phase::Searching { last_error } => Some(last_error.clone()),
+            Phase::Up(_) | Phase::Ended(_) => None,
+        }
+    }
+
     /// Returns true if `up` is still the current subscription. A rejection that refers to an older
     /// subscription is meaningless.
     fn stands(&self, up: &ActiveSubscription) -> bool {
