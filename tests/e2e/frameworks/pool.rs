@@ -4,10 +4,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use mesarch_client::config::Config;
 use mesarch_client::pool::{Pool, PoolError, PoolOptions, Task, TaskHandle, TaskResult};
 use mesarch_client::v1::TaskState;
 use mesarch_testkit::{Cluster, Settings, wait_for_within};
 use tokio::time::timeout;
+
+use crate::e2e::security::administer;
 
 const DEADLINE: Duration = Duration::from_secs(60);
 
@@ -117,6 +120,42 @@ async fn later_tasks_pass_one_that_fits_no_agent() -> Result<()> {
     let ended = result(&pool.submit(Task::shell("true"))?).await?;
     ensure!(ended.is_success(), "{ended:?}");
     Ok(pool.close().await?)
+}
+
+/// Adds the member `ann` of a team, and returns options with a token that is in the file `token`.
+async fn options_of_member(cluster: &Cluster) -> Result<PoolOptions> {
+    administer(cluster, &["team", "add", "lab", "--agent-network"]).await?;
+    let file = cluster.dir().join("token");
+    std::fs::write(&file, administer(cluster, &["user", "add", "ann", "--team", "lab"]).await?)?;
+
+    let token = Some(format!("file://{}", file.display()).into());
+    let access = Config { token, ..Config::read(&cluster.admin_config())? }.access()?;
+    Ok(PoolOptions { access, ..options(cluster) })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_pool_waits_for_a_new_token_until_its_failover_timeout() -> Result<()> {
+    let cluster = start(1).await?;
+    let options = options_of_member(&cluster).await?;
+    let patient = Pool::connect(PoolOptions { failover_timeout: 10 * DEADLINE, ..options.clone() }).await?;
+    let impatient =
+        Pool::connect(PoolOptions { failover_timeout: Duration::from_secs(1), ..options }).await?;
+    let endless = patient.submit(Task::shell("exec sleep 600"))?;
+    ensure!(timeout(DEADLINE, endless.started()).await?);
+    let abandoned = impatient.submit(Task::shell("true").cpus(99.0))?;
+
+    let token = administer(&cluster, &["user", "reset", "ann"]).await?;
+    let later = patient.submit(Task::shell("true"))?;
+    let refused = timeout(DEADLINE, abandoned.result()).await?;
+    ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("(401)")), "{refused:?}");
+
+    std::fs::write(cluster.dir().join("token"), token)?;
+    ensure!(result(&later).await?.is_success());
+    endless.cancel();
+    let ended = result(&endless).await?;
+    ensure!(ended.state == TaskState::TaskKilled, "{ended:?}");
+    Ok(patient.close().await?)
 }
 
 mod long {

@@ -17,6 +17,7 @@ use tonic::{
 use tower::util::BoxService;
 
 use crate::OperatorError;
+use crate::config::TokenSource;
 use crate::http::{CONNECT_MAX, HANDSHAKE_MAX};
 use crate::relay::Relays;
 
@@ -48,6 +49,7 @@ pub type GrpcChannel = InterceptedService<Channel, AddCredential>;
 pub struct Access {
     connector: Connector,
     credential: Option<Credential>,
+    token_source: Option<Arc<TokenSource>>,
     relays: Option<Relays>,
     /// The key that every agent must prove.
     agent_key: Option<Fingerprint>,
@@ -76,6 +78,16 @@ impl Access {
     /// behind a load balancer or an SSH tunnel. One reachable master is then enough.
     pub fn with_relays(self) -> Self {
         Self { relays: Some(Relays::default()), ..self }
+    }
+
+    pub(crate) fn with_token_source(self, source: TokenSource) -> Self {
+        Self { token_source: Some(Arc::new(source)), ..self }
+    }
+
+    /// Returns this access with the token that its file has now, or unchanged if the file cannot be used.
+    pub(crate) fn reloaded(&self) -> Self {
+        let present = self.token_source.as_ref().and_then(|source| source.read());
+        Self { credential: present.or_else(|| self.credential.clone()), ..self.clone() }
     }
 
     /// Accepts only the agent of this task. Another agent may answer at the address that it has reported, and

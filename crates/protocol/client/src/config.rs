@@ -166,12 +166,47 @@ impl Config {
             (None, None) if self.token.is_some() => return Err(ResolveError::NoCa),
             (None, None) => return Ok(Access::default()),
         };
-        let credential = |token: &Secret| {
-            let text = flag_value::text(token.expose())
-                .map_err(|reason| ResolveError::File { origin: "token", reason })?;
-            Credential::new(self.user.as_deref(), &text).ok_or(ResolveError::NoUser)
-        };
-        Ok(Access::new(&trust, self.token.as_ref().map(credential).transpose()?))
+        let Some(token) = &self.token else { return Ok(Access::new(&trust, None)) };
+
+        let is_in_file = self.read_again().is_some_and(|file| file.token == self.token);
+        let source = TokenSource { config: self.clone(), is_in_file };
+        Ok(Access::new(&trust, Some(self.credential(token)?)).with_token_source(source))
+    }
+
+    fn credential(&self, token: &Secret) -> Result<Credential, ResolveError> {
+        let text = flag_value::text(token.expose())
+            .map_err(|reason| ResolveError::File { origin: "token", reason })?;
+        Credential::new(self.user.as_deref(), &text).ok_or(ResolveError::NoUser)
+    }
+
+    fn read_again(&self) -> Option<Self> {
+        // Reading a pipe again could block.
+        if self.path.is_file() { Self::read(&self.path).ok() } else { None }
+    }
+}
+
+/// The place from which a token was read, so that a long-running client finds its successor.
+#[derive(Debug)]
+pub(crate) struct TokenSource {
+    config: Config,
+    /// False if the environment or the program has overridden the token of the configuration file.
+    is_in_file: bool,
+}
+
+impl TokenSource {
+    /// Returns `None` if a file cannot be used, for example because another program is writing it.
+    pub(crate) fn read(&self) -> Option<Credential> {
+        let config = if self.is_in_file { self.config.read_again()? } else { self.config.clone() };
+        // A file that names other masters by now has the token of another cluster.
+        if config.master != self.config.master {
+            return None;
+        }
+
+        let token = config.token?;
+        if flag_value::path_of(token.expose()).is_some_and(|path| !Path::new(path).is_file()) {
+            return None;
+        }
+        self.config.credential(&token).ok()
     }
 }
 
@@ -197,6 +232,35 @@ mod tests {
             assert!(matches!(config.access(), Err(ResolveError::Config { .. })), "{ca}");
         }
         assert!(matches!(Config { token: Some("s1".into()), ..valid }.access(), Err(ResolveError::NoUser)));
+    }
+
+    #[test]
+    fn a_new_token_counts_only_in_a_valid_file_of_the_same_cluster_from_which_the_old_one_came() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("config.toml");
+        let token_path = dir.path().join("token");
+        let authority = Authority::generate().unwrap();
+        std::fs::write(dir.path().join("ca.pem"), authority.certify(&authority).unwrap()).unwrap();
+        let token = |user| UserToken::generate(user).text().expose().to_owned();
+        let write = |master: &str, token: &str| {
+            std::fs::write(&path, format!("ca = 'ca.pem'\nmaster = '{master}'\ntoken = '{token}'")).unwrap();
+        };
+        let user = |access: &Access| access.reloaded().credential().unwrap().user().to_owned();
+
+        write("a", &token("old"));
+        let config = Config::read(&path).unwrap();
+        let access = config.access().unwrap();
+        std::fs::write(&token_path, token("own")).unwrap();
+        let own_token = Some(format!("file://{}", token_path.display()).into());
+        let overridden = Config { token: own_token, ..config }.access().unwrap();
+
+        for (master, expected) in [("b", "old"), ("'", "old"), ("a", "new")] {
+            write(master, &token("new"));
+            assert_eq!(user(&access), expected, "{master}");
+        }
+        assert_eq!(user(&overridden), "own");
+        std::fs::write(&token_path, token("renewed")).unwrap();
+        assert_eq!(user(&overridden), "renewed");
     }
 
     #[test]

@@ -119,7 +119,8 @@ pub struct PoolOptions {
     pub role: Option<String>,
     /// Borrows idle resources outside of the quota. A preempted task later starts again from its beginning.
     pub preemptible: bool,
-    /// Time after which the masters kill the tasks of a disconnected pool. The default is 60 s.
+    /// Time after which the masters kill the tasks of a disconnected pool. The default is 60 s. The pool
+    /// ends if the masters refuse its credential for this long.
     pub failover_timeout: Duration,
 }
 
@@ -191,6 +192,7 @@ impl Pool {
         let operator = Operator::new(options.masters.clone()).with_access(options.access.clone());
         let subscription = Options {
             access: options.access,
+            refused_max: Some(options.failover_timeout),
             suppressed_roles: framework.roles.clone(),
             ..Options::new(options.masters, framework.clone())
         };

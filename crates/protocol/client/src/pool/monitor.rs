@@ -50,10 +50,14 @@ impl Monitor {
         }
     }
 
+    fn operator(&self) -> Operator {
+        self.operator.clone().with_access(self.operator.access().reloaded())
+    }
+
     async fn check_sizes(&self) {
         let needs_agents = self.shared.state.lock().queue.needs_agents(self.shared.now());
         if needs_agents {
-            match agent_sizes(&self.operator).await {
+            match agent_sizes(&self.operator()).await {
                 Ok(sizes) => {
                     self.shared.state.lock().queue.set_agents(sizes, self.shared.now());
                 }
@@ -74,7 +78,7 @@ impl Monitor {
         let warning = self.shared.state.lock().queue.take_wait_warning(self.shared.now());
         // A stream can outlast its master, and room is then not what the task lacks.
         if let Some(warning) = warning
-            && self.operator.leader().await.is_ok()
+            && self.operator().leader().await.is_ok()
         {
             tracing::warn!("{warning}. See `mesarch describe framework {}`", self.framework.value);
         }

@@ -62,7 +62,6 @@ pub struct Calls {
 struct Shared {
     phase: watch::Receiver<Phase>,
     terms: SubscriptionState,
-    access: crate::Access,
     content_type: ContentType,
     call_max: Duration,
     idle: Mutex<IdleConnections>,
@@ -97,16 +96,7 @@ impl Calls {
     pub(super) fn new(phase: watch::Receiver<Phase>, terms: SubscriptionState, options: &Options) -> Self {
         let content_type = options.content_type;
         let call_max = options.call_max;
-        Self {
-            shared: Arc::new(Shared {
-                phase,
-                terms,
-                access: options.access.clone(),
-                content_type,
-                call_max,
-                idle: Mutex::default(),
-            }),
-        }
+        Self { shared: Arc::new(Shared { phase, terms, content_type, call_max, idle: Mutex::default() }) }
     }
 
     /// Launches tasks on offers of one agent. Unused resources are declined without a filter.
@@ -478,9 +468,11 @@ impl Calls {
             StatusCode::FORBIDDEN if reason.starts_with("Not authorized") => {
                 AttemptResult::Refused { status: status.as_u16(), reason }
             }
-            StatusCode::TEMPORARY_REDIRECT | StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
-                AttemptResult::NotDone { why: reason, pause, out_of }
-            }
+            // The master also ends the stream of an expired token, and the next one may have a new token.
+            StatusCode::UNAUTHORIZED
+            | StatusCode::TEMPORARY_REDIRECT
+            | StatusCode::FORBIDDEN
+            | StatusCode::TOO_MANY_REQUESTS => AttemptResult::NotDone { why: reason, pause, out_of },
             // With `Retry-After`, the leader confirms that the call had no effect. Without it, the outcome is
             // unknown.
             StatusCode::SERVICE_UNAVAILABLE if pause.is_some() => {
@@ -497,7 +489,7 @@ impl Calls {
         if let Some(connection) = self.take_idle(up) {
             return Ok(connection);
         }
-        Connection::open(&self.shared.access, crate::MachineRole::Master, &up.leader).await
+        Connection::open(&up.access, crate::MachineRole::Master, &up.leader).await
     }
 
     fn take_idle(&self, up: &ActiveSubscription) -> Option<Connection> {

@@ -62,6 +62,9 @@ pub struct Options {
     pub call_max: Duration,
     /// Number of consecutive missing heartbeats after which the SDK searches for another leader.
     pub heartbeats_missed_max: u32,
+    /// Time for which the masters may refuse the credential after the first subscription, before the
+    /// subscription ends. Each attempt reads the token's file again. By default, there is no limit.
+    pub refused_max: Option<Duration>,
 }
 
 impl Options {
@@ -79,6 +82,7 @@ impl Options {
             connect_max: Duration::from_secs(30),
             call_max: Duration::from_secs(30),
             heartbeats_missed_max: 3,
+            refused_max: None,
         }
     }
 }

@@ -64,6 +64,8 @@ pub(super) struct ActiveSubscription {
     pub(super) leader: Arc<str>,
     pub(super) stream_id: Arc<str>,
     pub(super) framework: v1::FrameworkId,
+    /// The access with the token that was read last.
+    pub(super) access: Arc<crate::Access>,
 }
 
 /// State of the session.
@@ -90,6 +92,8 @@ enum AttemptResult {
     Unavailable(String),
     TimedOut(String),
     Refused(String),
+    /// The credential is invalid, or lacks a permission.
+    Unauthorized(String),
 }
 
 /// SUBSCRIBE requests without an answer. Each one returns the address to which it was sent.
@@ -218,9 +222,10 @@ impl Session {
     /// remain in `requests`.
     ///
     /// # Errors
-    /// Returns an error if all masters reject the first subscription. Later subscriptions are retried
-    /// forever: a master that knows the framework ends it with an ERROR event, so a rejection must come from
-    /// another service at that address.
+    /// Returns an error if all masters reject the first subscription. Later subscriptions are retried: a
+    /// master that knows the framework ends it with an ERROR event, so a rejection comes from another service
+    /// at that address, or concerns a token that the user may yet renew. [`Options::refused_max`] limits the
+    /// latter.
     async fn find_leader(
         &mut self,
         lost_leader: Option<&str>,
@@ -241,10 +246,12 @@ impl Session {
         let mut may_accept = false;
         // The addresses of the requests without an answer.
         let mut awaited = BTreeSet::new();
+        let mut unauthorized_since = None;
         loop {
             // Ask the next master that has no unanswered request.
             while let Some(master) = round.pop_front() {
                 if awaited.insert(master.clone()) {
+                    self.reload_credential();
                     requests.push(self.subscribe(master).boxed());
                     break;
                 }
@@ -268,12 +275,19 @@ impl Session {
             };
 
             awaited.remove(&master);
+            if let AttemptResult::Unauthorized(reason) = &result {
+                let since = unauthorized_since.get_or_insert_with(Instant::now);
+                if self.options.refused_max.is_some_and(|limit| since.elapsed() >= limit) {
+                    return Err(reason.clone());
+                }
+            }
+
             let last_error = match result {
                 AttemptResult::Stream(stream) => {
                     self.subscribe_timeout = ANSWER_TIMEOUT_FIRST;
                     return Ok(*stream);
                 }
-                AttemptResult::Refused(reason) => {
+                AttemptResult::Refused(reason) | AttemptResult::Unauthorized(reason) => {
                     if self.rejecting_masters.insert(master) {
                         tracing::warn!(%reason, "a master rejected the subscription; trying the others");
                     }
@@ -313,6 +327,14 @@ impl Session {
             {
                 return Err(refusal);
             }
+        }
+    }
+
+    fn reload_credential(&mut self) {
+        let access = self.options.access.reloaded();
+        if access.credential() != self.options.access.credential() {
+            self.watch = LeaderWatch::start(access.clone(), self.masters(), self.cluster.clone());
+            self.options.access = access;
         }
     }
 
@@ -530,6 +552,7 @@ impl Session {
             leader: Arc::from(stream.leader.as_str()),
             stream_id: stream.stream_id.clone(),
             framework: subscribed.framework_id.clone(),
+            access: Arc::new(self.options.access.clone()),
         }));
         Event::Subscribed { framework: subscribed.framework_id, resumed, master: subscribed.master_info }
     }
@@ -595,6 +618,9 @@ async fn subscribe_at(
         return Ok(AttemptResult::Refused(not_a_master(master)));
     }
     let reason = format!("{master}: {} ({})", read_reason(response).await, status.as_u16());
+    if matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+        return Ok(AttemptResult::Unauthorized(reason));
+    }
     Ok(if status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS {
         AttemptResult::Refused(reason)
     } else {
