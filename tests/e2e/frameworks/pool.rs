@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use mesarch_client::config::Config;
-use mesarch_client::pool::{Pool, PoolError, PoolOptions, Task, TaskHandle, TaskResult};
+use mesarch_client::pool::{OutputError, Pool, PoolError, PoolOptions, Task, TaskHandle, TaskResult};
 use mesarch_client::v1::TaskState;
 use mesarch_testkit::{Cluster, Settings, wait_for_within};
 use tokio::time::timeout;
@@ -156,6 +156,21 @@ async fn a_pool_waits_for_a_new_token_until_its_failover_timeout() -> Result<()>
     let ended = result(&endless).await?;
     ensure!(ended.state == TaskState::TaskKilled, "{ended:?}");
     Ok(patient.close().await?)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn a_result_gives_its_output_after_the_pool_has_ended() -> Result<()> {
+    let cluster = start(1).await?;
+    let pool = Pool::connect(options_of_member(&cluster).await?).await?;
+    let ended = result(&pool.submit(Task::shell("echo rotated >stdout.1; echo out; echo err >&2"))?).await?;
+    let silent = result(&pool.submit(Task::shell("rm stdout"))?).await?;
+    pool.close().await?;
+
+    ensure!(ended.stdout().await? == b"rotated\nout\n");
+    ensure!(ended.stderr().await? == b"err\n");
+    ensure!(matches!(silent.stdout().await, Err(OutputError::Missing)));
+    Ok(())
 }
 
 mod long {

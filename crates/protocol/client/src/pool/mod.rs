@@ -58,6 +58,7 @@ mod batch;
 mod driver;
 mod end;
 mod monitor;
+mod output;
 #[doc(hidden)]
 pub mod queue;
 mod task;
@@ -80,6 +81,8 @@ use crate::v1::FrameworkInfo;
 use crate::{Access, CallError, OperatorError, ResolveError, builders, master_discovery};
 use driver::Driver;
 use monitor::Monitor;
+pub use output::OutputError;
+use output::OutputReader;
 use queue::{TaskEvent, TaskNumber, TaskQueue};
 pub use task::{Task, TaskResult};
 
@@ -202,8 +205,13 @@ impl Pool {
             unreachable!("`connect` promises this as the first event");
         };
 
-        let shared =
-            Arc::new(Shared { state: Mutex::default(), submitted: Notify::new(), started: Instant::now() });
+        let reader = Arc::new(OutputReader { framework: id.clone(), access: operator.access().clone() });
+        let shared = Arc::new(Shared {
+            state: Mutex::default(),
+            submitted: Notify::new(),
+            started: Instant::now(),
+            reader,
+        });
         let calls = scheduler.calls();
         let driver = Driver::new(shared.clone(), calls.clone(), framework);
         let monitor = Monitor { shared: shared.clone(), calls: calls.clone(), operator, framework: id };
@@ -291,8 +299,10 @@ impl TaskHandle {
     pub async fn result(&self) -> Result<TaskResult, PoolError> {
         let mut receiver = self.progress.clone();
         let ended = receiver.wait_for(|progress| progress.result.is_some()).await;
-        let result = ended.ok().and_then(|progress| progress.result.clone());
-        result.ok_or_else(|| self.shared.state.lock().error.clone().unwrap_or(PoolError::Closed))
+        let Some(result) = ended.ok().and_then(|progress| progress.result.clone()) else {
+            return Err(self.shared.state.lock().error.clone().unwrap_or(PoolError::Closed));
+        };
+        Ok(TaskResult { reader: Some(self.shared.reader.clone()), ..result })
     }
 
     /// Removes the task from the queue, or kills it. [`TaskHandle::result`] waits for the effect.
@@ -316,6 +326,7 @@ struct Shared {
     state: Mutex<PoolState>,
     submitted: Notify,
     started: Instant,
+    reader: Arc<OutputReader>,
 }
 
 impl Shared {

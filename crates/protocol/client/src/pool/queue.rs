@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mesarch_mesos_api::command_exit::CommandExit;
+use mesarch_mesos_api::url::authority;
 
 use super::agent_sizes::AgentSizes;
 use super::batch::Batch;
@@ -130,6 +131,7 @@ struct Attempt {
     entry: Option<Entry>,
     agent_id: AgentId,
     hostname: String,
+    agent_address: Option<String>,
     /// True if an update has shown that the launch was committed.
     is_confirmed: bool,
     reconcile_at: Option<Duration>,
@@ -179,6 +181,8 @@ impl TaskQueue {
             exit_code: None,
             hostname: None,
             task_id: None,
+            agent_address: None,
+            reader: None,
             attempts: entry.launches,
         };
         Some(TaskEvent::Ended(number, result))
@@ -301,6 +305,7 @@ impl TaskQueue {
             entry: Some(entry),
             agent_id: offer.agent_id.clone(),
             hostname: offer.hostname.clone(),
+            agent_address: agent_address(offer),
             is_confirmed: false,
             // This covers every way in which the launch or its answer can get lost.
             reconcile_at: Some(now + REPEAT_AFTER),
@@ -350,6 +355,7 @@ impl TaskQueue {
         let entry = attempt.entry.take();
         let is_cancelled = attempt.kill_at.take().is_some();
         let hostname = attempt.hostname.clone();
+        let agent_address = attempt.agent_address.clone();
         if status.state() == TaskState::TaskUnreachable {
             self.attempts.insert(id.clone(), attempt);
         }
@@ -374,6 +380,8 @@ impl TaskQueue {
             exit_code: exit_code(status),
             hostname: Some(hostname),
             task_id: Some(id),
+            agent_address,
+            reader: None,
             attempts: entry.launches,
         };
         Some(TaskEvent::Ended(entry.number, result))
@@ -404,6 +412,11 @@ impl TaskQueue {
         }
         due
     }
+}
+
+fn agent_address(offer: &Offer) -> Option<String> {
+    let address = &offer.url.as_ref()?.address;
+    Some(authority(address.ip.as_ref().unwrap_or(&offer.hostname), address.port))
 }
 
 /// Parses the message, because Mesos' API has no field for the exit status.

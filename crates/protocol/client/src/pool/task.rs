@@ -1,8 +1,10 @@
 //! The description of a pool's task, and its result.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::PoolError;
+use super::output::{OutputError, OutputReader};
 use crate::builders::{TaskBuilder, subtract, take_port, take_scalar};
 use crate::v1::container_info::{self, docker_info};
 use crate::v1::{ContainerInfo, Offer, Resource, TaskInfo, TaskState};
@@ -264,11 +266,34 @@ pub struct TaskResult {
     pub task_id: Option<String>,
     /// The number of launches, including those that never started or were preempted.
     pub attempts: u32,
+    /// The agent of the last attempt, as `host:port`.
+    pub(super) agent_address: Option<String>,
+    /// Set by the task's handle, because the queue knows no connections.
+    pub(super) reader: Option<Arc<OutputReader>>,
 }
 
 impl TaskResult {
     /// Returns true if the command has exited with status 0.
     pub fn is_success(&self) -> bool {
         self.state == TaskState::TaskFinished
+    }
+
+    /// Reads the standard output from the task's agent. This works until the agent deletes the sandbox, also
+    /// after the pool has ended.
+    pub async fn stdout(&self) -> Result<Vec<u8>, OutputError> {
+        self.output("stdout").await
+    }
+
+    /// Like [`TaskResult::stdout`], for the standard error.
+    pub async fn stderr(&self) -> Result<Vec<u8>, OutputError> {
+        self.output("stderr").await
+    }
+
+    async fn output(&self, name: &str) -> Result<Vec<u8>, OutputError> {
+        let (Some(reader), Some(agent), Some(task)) = (&self.reader, &self.agent_address, &self.task_id)
+        else {
+            return Err(OutputError::Missing);
+        };
+        reader.read(agent, task, name).await
     }
 }
