@@ -655,6 +655,27 @@ async fn run_keeps_its_exit_status_and_its_kill_while_the_agent_is_unreachable()
     partition().await.unwrap();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn run_ends_when_its_machine_is_installed_again() -> Result<()> {
+    let master_flags = vec!["--agent-reregister-timeout=1s".to_owned()];
+    let mut cluster = Cluster::start(1, 1, Settings { master_flags, ..Settings::default() }).await?;
+    let shell = Shell::of(&cluster);
+    let alive = cluster.dir().join("alive");
+    std::fs::write(&alive, "")?;
+    let script = format!("echo up; while [ -e {} ]; do sleep 0.05; done", alive.display());
+    let mut running = Running::start(shell.command("run", &script)?)?;
+    running.skip_to("up").await?;
+
+    cluster.agents[0].kill()?;
+    std::fs::rename(cluster.work_dir(0), cluster.dir().join("former-disk"))?;
+    std::fs::remove_file(alive)?;
+    cluster.agents[0].start()?;
+
+    ensure!(running.wait().await? == 125);
+    Ok(())
+}
+
 async fn comfort() -> Result<()> {
     let (cluster, shell) = cluster(1, 1, &[]).await?;
     let home = cluster.dir().join("config");

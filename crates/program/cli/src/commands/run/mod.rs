@@ -3,6 +3,7 @@
 pub(super) mod detached;
 mod outcome;
 mod placement;
+mod replacement;
 mod scheduling;
 mod session;
 mod task;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use futures::future::{LocalBoxFuture, pending};
+use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mesarch_client::builders::{TaskBuilder, is_terminal};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
@@ -18,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::{Arguments, GPU_CAPABILITY, Placement, outcome, session, waiting};
+use super::{Arguments, GPU_CAPABILITY, Placement, outcome, replacement, session, waiting};
 use crate::commands::exec::RemoteCommand;
 use crate::duration::Span;
 use crate::exit_status::{causes, status_of_signal};
@@ -101,6 +102,8 @@ pub(super) struct Run<'a> {
     /// Explains why tasks are not launched yet.
     explanation: LocalBoxFuture<'static, ()>,
     has_reported_ports: bool,
+    /// One watch for each unreachable agent, see [`replacement::wait`].
+    replacements: FuturesUnordered<LocalBoxFuture<'static, Option<AgentId>>>,
     /// Each copier returns the index of its task, and whether the output was complete.
     copiers: JoinSet<(usize, Result<bool>)>,
     /// By address of the agent.
@@ -151,6 +154,7 @@ impl<'a> Run<'a> {
             has_lost_output: false,
             explanation: pending().boxed_local(),
             has_reported_ports: false,
+            replacements: FuturesUnordered::new(),
             copiers: JoinSet::new(),
             channels: HashMap::new(),
             session: JoinSet::new(),
@@ -266,6 +270,10 @@ impl<'a> Run<'a> {
                     self.explanation = pending().boxed_local();
                     Ok(())
                 }
+                Some(replaced) = self.replacements.next() => match replaced {
+                    Some(agent) => self.give_up_tasks_on(&agent).await,
+                    None => Ok(()),
+                },
                 Some(copied) = self.copiers.join_next() => self.end_copying(copied?).await,
                 Some(status) = self.session.join_next() => {
                     self.end_session(status?);
@@ -483,6 +491,32 @@ impl<'a> Run<'a> {
         if tasks.is_empty() { Ok(()) } else { self.scheduler.calls().reconcile(tasks).await }
     }
 
+    fn unreachable_tasks_on(&self, agent: &AgentId) -> Vec<TaskId> {
+        let unreachable = self.tasks.iter().filter(|task| task.state() == Some(TaskState::TaskUnreachable));
+        let on_agent =
+            unreachable.filter(|task| task.launch.as_ref().is_some_and(|launch| launch.agent == *agent));
+        on_agent.map(|task| task.id.clone()).collect()
+    }
+
+    /// Starts to watch the agent of an unreachable task, unless it is watched for another task.
+    fn watch_agent_of(&mut self, index: usize) {
+        let Some(launch) = &self.tasks[index].launch else { return };
+        if self.unreachable_tasks_on(&launch.agent).len() == 1 {
+            let replaced = replacement::wait(self.arguments.target.clone(), launch.agent.clone());
+            self.replacements.push(replaced.boxed_local());
+        }
+    }
+
+    async fn give_up_tasks_on(&mut self, agent: &AgentId) -> Result<(), CallError> {
+        for task_id in self.unreachable_tasks_on(agent) {
+            let message = Some("Its agent is unreachable, and a new agent has that address".to_owned());
+            let status =
+                TaskStatus { task_id, state: TaskState::TaskLost as i32, message, ..TaskStatus::default() };
+            self.take_update(&status).await?;
+        }
+        Ok(())
+    }
+
     async fn take_update(&mut self, status: &TaskStatus) -> Result<(), CallError> {
         let Some(index) = self.tasks.iter().position(|task| task.id == status.task_id && task.is_live())
         else {
@@ -514,6 +548,10 @@ impl<'a> Run<'a> {
         }
 
         task.status = Some(status.clone());
+        if status.state() == TaskState::TaskUnreachable {
+            self.watch_agent_of(index);
+        }
+
         let is_killed = matches!(status.state(), TaskState::TaskKilling | TaskState::TaskKilled);
         if is_killed {
             self.session_guard = None;
