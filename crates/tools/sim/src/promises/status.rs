@@ -79,6 +79,11 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         return;
     }
 
+    // The status measures outages by the wall clock.
+    if snapshot.world.master.has_clock_gone_back {
+        return;
+    }
+
     if is_time_to_read(deadlines.elapsed(("down", stack, service))) {
         let problems = problems(snapshot);
         let is_named =
@@ -99,13 +104,12 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
     }
 }
 
-/// The status measures the age of a first rollout by the wall clock, and a user can repeat that rollout.
+/// The status measures the age of a first rollout, and a user can repeat that rollout.
 fn may_seem_new(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let age = Millis(snapshot.world.wall().0.saturating_sub(slot.service.rollout.since.0));
     let first =
         slot.stack.revisions.iter().find(|(_, revision)| revision.services.contains_key(slot.name.service));
-    let is_repeated = first.map(|(number, _)| *number) == slot.service.revision && age < REPORT_AFTER;
-    snapshot.world.master.has_clock_gone_back || is_repeated
+    first.map(|(number, _)| *number) == slot.service.revision && age < REPORT_AFTER
 }
 
 /// A drain is stuck if an instance that must move has no successor, and does not stop.

@@ -181,6 +181,14 @@ fn check_start<'a>(snapshot: &Snapshot<'a>, claim: &Claim<'a>, deadlines: &mut D
     } else {
         obstacle_in_offers(snapshot, claim.team(), claim.cpus(), &all_holds).unwrap_or(WORK_STARTS)
     };
+
+    // Limits split an agent into parts, and only a declared size lets the leader gather them.
+    let has_limits = snapshot.state.quotas().any(|quota| snapshot.limit(quota.role().as_str()).is_some());
+    let is_size_known = claim.work.is_stack() || claim.work.declares_size;
+    if promise == HUNG_FRAMEWORKS_DELAY_LITTLE && has_limits && !is_size_known {
+        return;
+    }
+
     let newest_launch = snapshot.world.promises.launches.newest_index(claim.framework);
     deadlines.expect(promise, START_SECONDS, claim.work.name, newest_launch);
 }
