@@ -195,7 +195,7 @@ fn check_limit(snapshot: &Snapshot<'_>, framework: &FrameworkId, team: &str) -> 
         .collect();
     let is_new_launch =
         |task: &Task| task.framework == *framework && task.launch.index == snapshot.world.master.index;
-    let is_on_returned = returned.iter().any(|agent| agent.tasks().any(is_new_launch));
+    let is_on_returned = matches!(returned[..], [only] if only.tasks().any(is_new_launch));
 
     let promise = if is_on_returned && used > limit {
         RETURNED_PLACE_NEEDS_QUOTA
