@@ -35,6 +35,7 @@ findings! {
     hung_framework_delays_each_slot,
     hung_frameworks_keep_only_agent,
     large_service_blocks_small_one,
+    late_start_looks_healthy,
     lost_quota_counts_twice,
     met_guarantee_outlasts_hold,
     moment_of_readiness_hides_late_start,
