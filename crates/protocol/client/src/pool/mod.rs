@@ -36,8 +36,8 @@
 //! in two cases:
 //!
 //! - It was preempted, see [`PoolOptions::preemptible`]. The earlier attempt has ended by then.
-//! - It has [`Task::retries`], and its machine reboots, is lost or is drained. If the machine is only cut off,
-//!   both attempts run until it returns and the pool kills the earlier one.
+//! - It has [`Task::retries`], and its machine reboots, is lost or is drained. If the machine is only cut
+//!   off, both attempts run until it returns and the pool kills the earlier one.
 //!
 //! The pool also repeats a launch that has not started: the masters report it as dropped, or they know its
 //! agent but not the task, and the pool has seen no update of the task.

@@ -130,7 +130,7 @@ impl<'a, R: Rng> Cluster<'a, R> {
         }
     }
 
-    /// Answers a changed demand as the pool's driver does: with UPDATE_FRAMEWORK and REVIVE, or with SUPPRESS.
+    /// Answers a changed demand as the pool's driver does: with UPDATE_FRAMEWORK and REVIVE, or SUPPRESS.
     fn declare_demands(&mut self) {
         for (id, job) in &mut self.jobs {
             let demand = job.demand(self.now);
