@@ -65,11 +65,17 @@ async fn removed_while_joining() -> Result<()> {
     std::fs::rename(&hidden, &file)?;
 
     administer(&cluster, &["members", "remove", "2"]).await?;
-    // The first start can learn of the removal from Raft, and then exits with status 1.
     cluster.masters[new].start()?;
-    wait_for("the master to exit", async || cluster.masters[new].newly_ended()).await?;
-    cluster.masters[new].start()?;
-    exits_with(&mut cluster.masters[new], 3, "removed").await?;
+    let status = wait_for("the master to exit", async || cluster.masters[new].newly_ended()).await?;
+    // One start can learn of the removal from Raft, and then exits with status 1. As under systemd, only that
+    // status leads to another start.
+    if status.code() == Some(1) {
+        cluster.masters[new].start()?;
+        exits_with(&mut cluster.masters[new], 3, "removed").await?;
+    } else {
+        let log = cluster.masters[new].log_tail();
+        ensure!(status.code() == Some(3) && log.contains("was removed"), "{status}: {log}");
+    }
     std::fs::remove_dir_all(cluster.data_dir(new))?;
     cluster.masters[new].forget_flag("--join");
     give_token(&mut cluster, new).await?;
