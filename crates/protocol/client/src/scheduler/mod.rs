@@ -63,7 +63,7 @@ pub struct Options {
     /// Number of consecutive missing heartbeats after which the SDK searches for another leader.
     pub heartbeats_missed_max: u32,
     /// Time for which the masters may refuse the credential after the first subscription, before the
-    /// subscription ends. Each attempt reads the token's file again. By default, there is no limit.
+    /// subscription ends. Each refusal reads the token's file again. By default, there is no limit.
     pub refused_max: Option<Duration>,
 }
 

@@ -251,7 +251,6 @@ impl Session {
             // Ask the next master that has no unanswered request.
             while let Some(master) = round.pop_front() {
                 if awaited.insert(master.clone()) {
-                    self.reload_credential();
                     requests.push(self.subscribe(master).boxed());
                     break;
                 }
@@ -280,6 +279,9 @@ impl Session {
                 if self.options.refused_max.is_some_and(|limit| since.elapsed() >= limit) {
                     return Err(reason.clone());
                 }
+
+                // Not before each attempt, because a file system that hangs must not delay a failover.
+                self.reload_credential();
             }
 
             let last_error = match result {
