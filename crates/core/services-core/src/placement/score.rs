@@ -1,10 +1,11 @@
 //! Ranks the agents that can take an instance.
 
 use mesarch_state::model::{Agent, stack::Slot};
+use mesarch_types::Scalar;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
-    agents::filter::drawback,
+    agents::{filter::drawback, resources::free_resources},
     context::{ServiceView, Target},
     spread::{Crowding, Spread},
 };
@@ -37,6 +38,9 @@ struct Score {
     /// An instance stays on its reservation, but does not take the one that is meant for another service.
     leaves_reservation: bool,
     lacks_offer: bool,
+    /// A job that needs whole CPUs takes the fullest agent, which keeps room on the others for large jobs.
+    /// Smaller requests are mostly defaults, and such tasks may use far more.
+    free_cpus: Option<Scalar>,
     /// The logarithm of the number of all tasks.
     load: Option<u32>,
     is_offered_to_others: bool,
@@ -67,6 +71,8 @@ pub(super) fn rank<'a>(
     let slot = target.slot;
     let seed = xxh3_64_with_seed(view.name.as_bytes(), xxh3_64(stack.name.as_bytes()));
     let ignores_spread = should_move(slot) && slot.failures.is_multiple_of(2);
+    let packs =
+        view.spec.job.is_some() && target.spec.template.resources.get("cpus") >= Scalar::from_units(1);
     let last_image = stack.last_image(view.name, &target.spec.template);
 
     agents.sort_by_cached_key(|agent| {
@@ -90,6 +96,7 @@ pub(super) fn rank<'a>(
             blocks_gpus,
             leaves_reservation: !has_reservation,
             lacks_offer: !has_offer(agent),
+            free_cpus: if packs { Some(free_resources(agent, &stack.role).size_of("cpus")) } else { None },
             load: agent.tasks.len().checked_ilog2(),
             is_offered_to_others: !agent.offers.is_empty(),
             tie_breaker: hash(seed),

@@ -122,6 +122,17 @@ fn waiting_jobs_do_not_take_the_quota_of_a_lost_instance() {
 }
 
 #[test]
+fn small_jobs_share_an_agent_and_leave_the_other_to_a_large_one() {
+    let mut cluster = Cluster::with_agents(0, &[AGENT, AGENT]);
+    for name in ["first", "second", "third"] {
+        cluster.start(Work { seconds: ENDLESS, ..Work::job(name, "a") });
+    }
+    cluster.submit(Work { cpus: 4, ..Work::job("large", "b") });
+
+    assert_at_most(cluster.seconds_until_start("large"), 3.0);
+}
+
+#[test]
 fn plain_tasks_use_an_agent_with_gpus_last() {
     for agents in [[GPU_AGENT, AGENT, AGENT], [AGENT, AGENT, GPU_AGENT]] {
         let mut cluster = Cluster::with_agents(0, &agents);
