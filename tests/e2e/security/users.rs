@@ -108,7 +108,7 @@ async fn limits() -> Result<()> {
     let bob = administer(&cluster, &["user", "add", "bob"]).await?;
     let allowed = until_limited(&cluster, &format!("Bearer {ann}")).await?;
     ensure!(allowed.len() >= 5 && allowed.iter().all(|status| *status == 200), "{allowed:?}");
-    let refused = until_limited(&cluster, &format!("Bearer {bob}A")).await?;
+    let refused = until_limited(&cluster, "Bearer guess").await?;
     ensure!(refused.len() >= 20 && refused.iter().all(|status| *status == 401), "{refused:?}");
     // Neither limit affects another user at the same address.
     let reply = access_with(&cluster, Some(&bob))?

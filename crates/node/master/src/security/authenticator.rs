@@ -146,20 +146,19 @@ impl Authenticator {
         agent: Option<Fingerprint>,
     ) -> Result<Arc<Caller>, AuthenticationError> {
         let authorization = Authorization::parse(header);
+        let is_token = matches!(&authorization, Some(Authorization::Secret { secret, .. }) if UserToken::parse(secret.expose()).is_some());
         let known = authorization.as_ref().and_then(|given| self.cache().user(given.user()));
         let (Some(given), Some(known)) = (authorization, known) else {
             // Frameworks that still send their credentials of Mesos must work before these are imported.
             return self
                 .anonymous(AuthenticationError::Invalid)
-                .map_err(|error| self.failed(source, None, error));
+                .map_err(|error| self.failed(source, None, is_token, error));
         };
         for KnownCredential { stored, caller, last_use } in &*known.credentials {
             let is_valid = match (&stored.verifier, &given) {
                 (Verifier::Token { hash, proof_key }, _) => given.proves_token(hash, proof_key, agent),
                 // A token of the user must not count as a wrong password.
-                (Verifier::Password(hash), Authorization::Secret { user, secret })
-                    if UserToken::parse(secret.expose()).is_none() =>
-                {
+                (Verifier::Password(hash), Authorization::Secret { user, secret }) if !is_token => {
                     self.verify_password(&known, user, secret, hash, source).await?
                 }
                 (Verifier::Password(_), _) => false,
@@ -169,7 +168,7 @@ impl Authenticator {
                 return Ok(caller.clone());
             }
         }
-        Err(self.failed(source, Some(given.user()), AuthenticationError::Invalid))
+        Err(self.failed(source, Some(given.user()), is_token, AuthenticationError::Invalid))
     }
 
     /// Returns a user's caller with its present permissions, or `None` if its credential has ended. Failed
@@ -210,12 +209,13 @@ impl Authenticator {
     /// and a task must not be able to lock out a framework on its machine. `user` is `None` unless the user
     /// exists, because an unknown name may be a mistyped password.
     ///
-    /// An agent is told that the credential is wrong even above the limit, because it then ends the sessions
-    /// of the user.
+    /// A wrong token is called wrong even above the limit, because its client must renew it. So is any wrong
+    /// credential at an agent, which then ends the sessions of the user.
     fn failed(
         &self,
         source: &LoginSource,
         user: Option<&str>,
+        is_token: bool,
         error: AuthenticationError,
     ) -> AuthenticationError {
         if error != AuthenticationError::Invalid {
@@ -226,7 +226,11 @@ impl Authenticator {
         if limited.is_ok() {
             tracing::info!(?source, user, "rejected a wrong credential");
         }
-        limited.err().filter(|_| !matches!(source, LoginSource::Agent(_))).unwrap_or(error)
+
+        if is_token || matches!(source, LoginSource::Agent(_)) {
+            return error;
+        }
+        limited.err().unwrap_or(error)
     }
 
     fn check_failures(&self, source: &LoginSource, user: Option<&str>) -> Result<(), AuthenticationError> {

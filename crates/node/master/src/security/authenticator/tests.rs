@@ -227,7 +227,7 @@ async fn guesses_are_limited_but_do_not_lock_out_a_token() {
     for _ in 0..2000 {
         master.login(&bob).await.expect("right passwords do not count");
     }
-    master.fail_until_limited(&Credential::Token(UserToken::generate("ann"))).await;
+    master.fail_until_limited(&basic("ann", "guess")).await;
     assert!(master.login(&ann).await.is_ok() && master.login(&bob).await.is_ok());
     // The limit frees attempts all the time, so a single round could miss it.
     for guess in 0..100_000 {
@@ -260,6 +260,18 @@ async fn a_repeated_wrong_password_does_not_lock_out_the_right_one() {
         master.login(&basic("ann", "old")).await.unwrap_err();
     }
     assert!(master.login(&right).await.is_ok());
+}
+
+#[tokio::test]
+async fn a_wrong_token_is_called_wrong_however_often_it_is_sent() {
+    let master = Fixture::new(SecurityMode::Required);
+    master.with_token("ann", false);
+    for user in ["ann", "removed"] {
+        let token = Credential::Token(UserToken::generate(user));
+        for _ in 0..ATTEMPTS_MAX {
+            assert_eq!(master.login(&token).await.err(), Some(Invalid));
+        }
+    }
 }
 
 #[tokio::test]
