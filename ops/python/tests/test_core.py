@@ -181,6 +181,11 @@ def test_a_local_task_goes_before_many_older_ones_whose_wait_is_over():
     assert driver.launch(host="b") == [f"t-{LOOKAHEAD_MAX}-1"]
 
 
+def test_tasks_without_a_preference_do_not_pass_older_ones_whose_wait_is_over():
+    driver = Driver(near("dead"), near("dead"), *[Task("x")] * 9)
+    assert [driver.launch() for _ in range(4)] == [["t-2-1"], ["t-3-1"], ["t-0-1"], ["t-1-1"]]
+
+
 def test_local_tasks_do_not_starve_a_task_whose_host_is_dead():
     driver = Driver(near("dead"), *[near("b")] * (2 * PASSES_MAX))
     launches = [driver.launch(host="b") for _ in range(2 * PASSES_MAX)]

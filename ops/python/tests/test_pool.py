@@ -95,12 +95,11 @@ def test_futures_fail_when_the_user_is_removed(cluster):
 
 
 def test_a_pool_keeps_its_tasks_until_its_file_has_a_new_token(cluster, caplog):
-    caplog.set_level("INFO", "mesarch")
     cluster.add_member("rita", "renewers", "--agent-network")
     with Pool("renewed", config=cluster.config("rita"), failover_timeout=600) as pool:
         future, process = start_endless(cluster, pool)
         token = cluster.run("user", "reset", "rita").strip()
-        wait_until(lambda: future.done() or re.search("lost the leader .*: 401", caplog.text))
+        wait_until(lambda: future.done() or re.search("renew its token within 600 s.*: 401", caplog.text))
 
         file = cluster.folder / "rita.toml"
         file.write_text(re.sub(r"mesarch\.[\w.-]+", token, file.read_text()))
@@ -156,6 +155,17 @@ def test_later_tasks_pass_one_that_fits_no_agent(cluster, caplog):
         wait_until(lambda: re.search("the task huge .* fits no agent", caplog.text))
         assert pool.submit(Task("true")).result(timeout=WAIT_SECONDS).ok
         assert huge.cancel()
+
+
+def test_later_tasks_pass_one_that_exceeds_the_limit_of_its_team(cluster, caplog):
+    cluster.add_member("lena", "limited", "--agent-network", "--limit=cpus:0.5")
+    with Pool("limited", config=cluster.config("lena")) as pool:
+        large = pool.submit(Task("true", name="large", cpus=1))
+        try:
+            wait_until(lambda: re.search("the task large .* exceeds the limit", caplog.text))
+            assert pool.submit(Task("true", cpus=0.1)).result(timeout=WAIT_SECONDS).ok
+        finally:
+            large.cancel()
 
 
 def test_a_preempted_task_runs_again_without_retries(cluster):

@@ -67,6 +67,15 @@ with Pool("parent") as pool:
     assert output == "a forked child must create its own pool\n" * 2 + "finished\nfinished True\n"
 
 
+def test_the_end_of_a_child_of_multiprocessing_waits_for_its_tasks(cluster):
+    file = cluster.new_file()
+    run_program(f"""
+import multiprocessing
+multiprocessing.get_context("fork").Process(target=lambda: Pool("child").submit(Task("echo ran >{file}"))).start()
+""")
+    assert file.read_text() == "ran\n"
+
+
 def test_a_forked_child_does_not_hide_the_death_of_its_parent(cluster):
     program = """
 pool = Pool("orphaned", failover_timeout=1)

@@ -122,6 +122,23 @@ async fn later_tasks_pass_one_that_fits_no_agent() -> Result<()> {
     Ok(pool.close().await?)
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn later_tasks_pass_one_that_exceeds_the_limit_of_its_team() -> Result<()> {
+    let cluster = start(1).await?;
+    let options = options_of_member(&cluster).await?;
+    administer(&cluster, &["quota", "set", "lab", "--limit=cpus:1"]).await?;
+    let pool = Pool::connect(options).await?;
+    pool.submit(Task::shell("true").cpus(2.0))?;
+
+    // The first small task may get the offer that the large one has asked for.
+    for _ in 0..2 {
+        let ended = result(&pool.submit(Task::shell("true").cpus(0.1))?).await?;
+        ensure!(ended.is_success(), "{ended:?}");
+    }
+    Ok(pool.close().await?)
+}
+
 /// Adds the member `ann` of a team, and returns options with a token that is in the file `token`.
 async fn options_of_member(cluster: &Cluster) -> Result<PoolOptions> {
     administer(cluster, &["team", "add", "lab", "--agent-network"]).await?;

@@ -7,6 +7,7 @@ SUBSCRIBED follows it, and the core then assumes that the leader may have missed
 import bisect
 import math
 import re
+from collections.abc import Callable
 from dataclasses import dataclass
 from itertools import islice
 
@@ -37,6 +38,8 @@ LOOKAHEAD_MAX = 1000
 # The number of later tasks that may pass the first in line before local tasks lose their precedence over it.
 PASSES_MAX = 100
 
+TOO_LARGE = "fits no agent, or exceeds the limit of its quota; it waits until that changes, and later tasks pass it"
+
 
 @dataclass(eq=False)
 class Submission:
@@ -58,6 +61,9 @@ class Submission:
     def position(self) -> tuple[bool, int]:
         """Returns the key by which the queue is sorted."""
         return self.is_too_large, self.number
+
+    def prefers(self, hostname: str) -> bool:
+        return self.task.prefer is not None and hostname in self.task.prefer.hosts
 
     def is_local(self, hostname: str) -> bool:
         """Returns true if the task prefers this host, or has no preference."""
@@ -159,7 +165,7 @@ class PoolCore:
 
     def take_size_warnings(self) -> list[str]:
         """Returns a warning for each size of the tasks that were newly found to fit no agent."""
-        warnings = [f"{_describe(task)} fits no agent; it waits for one, and later tasks pass it" for task in self._too_large.values()]
+        warnings = [f"{_describe(task)} {TOO_LARGE}" for task in self._too_large.values()]
         self._too_large.clear()
         return warnings
 
@@ -254,9 +260,12 @@ class PoolCore:
             self._place_anywhere(self._waiting[0], now)
 
         for offer in self._offers.values():
-            self._place_local_tasks(offer, now)
+            self._fill(offer, Submission.prefers, now)
         for submission in self._waiting[:LOOKAHEAD_MAX]:
             self._place_anywhere(submission, now)
+        # The tasks without a preference may be far behind those that wait for their hosts.
+        for offer in self._offers.values():
+            self._fill(offer, Submission.is_local, now)
 
         for offer in self._offers.values():
             self._declined_at[offer.hostname] = -math.inf if offer.launches else now
@@ -265,9 +274,9 @@ class PoolCore:
         self._offers.clear()
         return calls
 
-    def _place_local_tasks(self, offer: Offer, now: float) -> None:
-        local = (submission for submission in self._waiting if submission.is_local(offer.hostname))
-        for submission in list(islice(local, LOOKAHEAD_MAX)):
+    def _fill(self, offer: Offer, wants_host: Callable[[Submission, str], bool], now: float) -> None:
+        candidates = (submission for submission in self._waiting if wants_host(submission, offer.hostname))
+        for submission in list(islice(candidates, LOOKAHEAD_MAX)):
             if submission.ready_at <= now and offer.fits(submission.task):
                 self._launch(submission, offer, now)
 
@@ -303,7 +312,7 @@ class PoolCore:
     def _launch(self, submission: Submission, offer: Offer, now: float) -> None:
         self._waiting[0].passes += 1
         self._waiting.remove(submission)
-        if submission.task.prefer and submission.is_local(offer.hostname):
+        if submission.prefers(offer.hostname):
             self._local_launch_at[offer.hostname] = now
             self._last_local_launch_at = now
 

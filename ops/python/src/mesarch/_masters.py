@@ -97,6 +97,20 @@ class Masters:
                 return sizes
             query = {"page": page["next_page"]}
 
+    async def limit_of(self, address: str, role: str) -> dict[str, float]:
+        """Asks a master for the limit of the quota that applies to a role. It is empty if there is none, or if the user may not see it."""
+        parts = role.split("/")
+        if parts[-1] == "preemptible":
+            return {}
+
+        async with self.request("GET", address, "/v1/roles", LIST_TIMEOUT_SECONDS, params={"name": parts[0]}) as response:
+            if response.status == 404:
+                return {}
+            if response.status != 200:
+                raise DisconnectedError(await describe(response))
+            page = await response.json()
+        return dict(page["items"][0]["limit"])
+
     async def find_leader(self, other_than: Leader | None = None) -> Leader:
         """Waits until a master leads. Each master is polled by itself, so a frozen one delays nothing."""
         probes: dict[str, asyncio.Task[Leader]] = {}

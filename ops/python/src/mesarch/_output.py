@@ -4,6 +4,7 @@ import base64
 import hashlib
 import hmac
 import http.client
+import logging
 import socket
 import ssl
 from contextlib import closing
@@ -15,6 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from ._config import Config
 from ._errors import MesarchError
+
+log = logging.getLogger("mesarch")
 
 AGENT_NAME = "agent.mesarch.invalid"
 SILENCE_MAX_SECONDS = 30
@@ -32,6 +35,8 @@ def read_output(config: Config, address: str, path: str) -> bytes:
 
     if newer is None:
         raise MesarchError(f"the agent {address} has no file {path}; the task has not started, or its sandbox was deleted")
+    if older is not None:
+        log.warning("the agent %s has rotated %s, so the beginning of this output may be missing", address, path)
     return (older or b"") + newer
 
 

@@ -5,6 +5,7 @@ import atexit
 import copy
 import dataclasses
 import itertools
+import multiprocessing.util
 import os
 import secrets
 import selectors
@@ -101,6 +102,9 @@ class Pool:
         self._thread.start()
         started.result()
         atexit.register(self._finish_at_exit)
+        # A forked child of `multiprocessing` runs only the exit handlers of that package.
+        if multiprocessing.parent_process():
+            multiprocessing.util.Finalize(self, self._finish_at_exit, exitpriority=0)
 
     @property
     def leader(self) -> str:
@@ -233,7 +237,8 @@ class Pool:
             try:
                 if self._core.needs_agents(time.monotonic()):
                     sizes = await self._session.masters.agent_sizes(self.leader)
-                    self._core.set_agents(sizes, time.monotonic())
+                    limit = await self._session.masters.limit_of(self.leader, self._session.role)
+                    self._core.set_agents({size.within(limit) for size in sizes}, time.monotonic())
             except DisconnectedError as error:
                 log.info("cannot list the agents: %s", error)
                 await asyncio.sleep(LIST_RETRY_SECONDS)

@@ -248,9 +248,13 @@ class Session:
 
     async def _raise_refusal(self, refusal: str) -> NoReturn:
         """Ends only this attempt while the tasks still run, because the user may yet renew the token."""
+        timeout = self.info["failover_timeout"]
         if self._refused_since is None:
             self._refused_since = time.monotonic()
-        timeout = self.info["failover_timeout"]
+            log.warning("the masters refuse the framework; renew its token within %s s, or they kill its tasks: %s", timeout, refusal)
+        # That warning would blame the masters.
+        self._cancel_outage_warning()
+
         if time.monotonic() - self._refused_since >= timeout:
             raise MesarchError(f"the masters have refused the framework for its failover timeout of {timeout} s: {refusal}")
 

@@ -46,6 +46,10 @@ class Size:
     def contains(self, other: "Size") -> bool:
         return self.cpus >= other.cpus and self.mem >= other.mem and self.gpus >= other.gpus
 
+    def within(self, limit: dict[str, float]) -> "Size":
+        """Returns the part that the limit of a quota allows."""
+        return Size(*(min(amount, limit.get(name, amount)) for name, amount in [("cpus", self.cpus), ("mem", self.mem), ("gpus", self.gpus)]))
+
 
 @dataclass(frozen=True)
 class Prefer:

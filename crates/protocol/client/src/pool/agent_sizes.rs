@@ -9,7 +9,10 @@ use super::task::{Size, Task};
 /// Time for which a list of the agents is used.
 pub(super) const AGENTS_VALID: Duration = Duration::from_secs(60);
 
-/// The sizes of the agents according to the masters.
+const TOO_LARGE: &str =
+    "fits no agent, or exceeds the limit of its quota; it waits until that changes, and later tasks pass it";
+
+/// The sizes of the agents according to the masters, cut to the limit of the pool's quota.
 #[derive(Debug, Default)]
 pub(super) struct AgentSizes {
     sizes: Vec<Size>,
@@ -41,7 +44,7 @@ impl AgentSizes {
 
     pub(super) fn take_warnings(&mut self) -> Vec<String> {
         let tasks = std::mem::take(&mut self.unreported).into_values();
-        tasks.map(|task| format!("{task} fits no agent; it waits for one, and later tasks pass it")).collect()
+        tasks.map(|task| format!("{task} {TOO_LARGE}")).collect()
     }
 }
 

@@ -5,20 +5,22 @@ use crate::v1::{TaskState, TaskStatus, task_status::Reason};
 
 /// The cause of an attempt's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub enum End {
     /// The task itself, or a request to kill it. The task is never repeated.
     Program,
     /// The agent or its machine. Another attempt needs a retry.
     Machine,
+    /// Regular work needed the room.
     Preemption,
+    /// The command has never started, so another attempt is safe.
     NoStart,
     /// The masters name only the state. The agent's own update with the cause follows.
     Pending,
 }
 
-/// Returns `None` if the attempt goes on. `is_confirmed` is true if an earlier update has shown that its
-/// launch was committed.
-pub(super) fn end_of(status: &TaskStatus, is_confirmed: bool) -> Option<End> {
+/// Returns what has ended an attempt, or `None` if it goes on. `is_confirmed` is true if an earlier update
+/// has shown that its launch was committed.
+pub fn end_of(status: &TaskStatus, is_confirmed: bool) -> Option<End> {
     use TaskState::{
         TaskDropped, TaskError, TaskFailed, TaskFinished, TaskGone, TaskGoneByOperator, TaskKilled,
         TaskKilling, TaskLost, TaskRunning, TaskStaging, TaskStarting, TaskUnknown, TaskUnreachable,

@@ -44,14 +44,14 @@
 //!
 //! # Order
 //!
-//! Free room goes first to the tasks that prefer its host or have no preference, and then to those whose wait
-//! for their hosts is over. While other tasks start on their hosts, the latter take only room that no other
-//! framework wants. When 100 tasks have passed the oldest one, it comes first.
+//! Free room goes first to the tasks that prefer its host, and then to the oldest ones that accept it. While
+//! other tasks start on their hosts, a task whose wait is over takes only room that no other framework wants.
+//! When 100 tasks have passed the oldest one, it comes first.
 //!
 //! The pool asks only for offers that fit its oldest waiting task, so that the masters gather room for a
 //! large task. If that takes 30 s, the pool logs a warning with `tracing`, and `mesarch describe framework
-//! NAME` says why it waits. A task that fits no agent waits until such an agent joins. A warning names it,
-//! and later tasks pass it.
+//! NAME` says why it waits. A task that fits no agent, or exceeds the limit of its quota, waits until that
+//! changes. A warning names it, and later tasks pass it.
 
 mod agent_sizes;
 mod batch;
@@ -80,6 +80,7 @@ use crate::scheduler::{Calls, Event, Options, Scheduler};
 use crate::v1::FrameworkInfo;
 use crate::{Access, CallError, OperatorError, ResolveError, builders, master_discovery};
 use driver::Driver;
+pub use end::{End, end_of};
 use monitor::Monitor;
 pub use output::OutputError;
 use output::OutputReader;
@@ -213,8 +214,9 @@ impl Pool {
             reader,
         });
         let calls = scheduler.calls();
+        let role = Role::from(framework.roles[0].as_str());
         let driver = Driver::new(shared.clone(), calls.clone(), framework);
-        let monitor = Monitor { shared: shared.clone(), calls: calls.clone(), operator, framework: id };
+        let monitor = Monitor { shared: shared.clone(), calls: calls.clone(), operator, framework: id, role };
         let driver = tokio::spawn(async {
             tokio::select! {
                 () = driver.run(scheduler) => {}

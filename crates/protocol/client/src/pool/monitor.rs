@@ -4,6 +4,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mesarch_types::Role;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
 use tokio::time::sleep;
 
 use super::Shared;
@@ -26,6 +29,7 @@ pub(super) struct Monitor {
     pub(super) calls: Calls,
     pub(super) operator: Operator,
     pub(super) framework: FrameworkId,
+    pub(super) role: Role,
 }
 
 impl Monitor {
@@ -57,7 +61,7 @@ impl Monitor {
     async fn check_sizes(&self) {
         let needs_agents = self.shared.state.lock().queue.needs_agents(self.shared.now());
         if needs_agents {
-            match agent_sizes(&self.operator()).await {
+            match usable_sizes(&self.operator(), &self.role).await {
                 Ok(sizes) => {
                     self.shared.state.lock().queue.set_agents(sizes, self.shared.now());
                 }
@@ -85,16 +89,34 @@ impl Monitor {
     }
 }
 
-/// Returns the total resources of the usable agents. This uses the JSON API, because the future of
-/// [`Operator::list_all`] is not `Send`.
-async fn agent_sizes(operator: &Operator) -> Result<Vec<Size>, OperatorError> {
+/// Returns the limit of the quota that applies to a role. It is null if the user may not see it.
+async fn limit_of(operator: &Operator, role: &Role) -> Result<Value, OperatorError> {
+    if role.is_preemptible() {
+        return Ok(Value::Null);
+    }
+
+    let name = utf8_percent_encode(role.top_level(), NON_ALPHANUMERIC);
+    match operator.get_json(&format!("/v1/roles?name={name}")).await {
+        Ok(page) => Ok(page["items"][0]["limit"].clone()),
+        Err(OperatorError::Status { status: 404, .. }) => Ok(Value::Null),
+        Err(error) => Err(error),
+    }
+}
+
+/// Returns the largest task that a role could run on each usable agent. This uses the JSON API, because the
+/// future of [`Operator::list_all`] is not `Send`.
+async fn usable_sizes(operator: &Operator, role: &Role) -> Result<Vec<Size>, OperatorError> {
+    let limit = limit_of(operator, role).await?;
     let mut sizes = Vec::new();
     let mut path = "/v1/agents".to_owned();
     loop {
         let page = operator.get_json(&path).await?;
         for agent in page["items"].as_array().into_iter().flatten() {
             if agent["state"].as_str().is_some_and(|state| USABLE_AGENT_STATES.contains(&state)) {
-                let amount = |name: &str| agent["resources"][name].as_f64().unwrap_or_default();
+                let amount = |name: &str| {
+                    let total = agent["resources"][name].as_f64().unwrap_or_default();
+                    total.min(limit[name].as_f64().unwrap_or(total))
+                };
                 sizes.push(Size { cpus: amount("cpus"), mem_mb: amount("mem"), gpus: amount("gpus") as u32 });
             }
         }

@@ -41,6 +41,11 @@ impl OutputReader {
 
         let older = download(&access, agent, &format!("{file}.1")).await?.unwrap_or_default();
         let newer = download(&access, agent, &file).await?.ok_or(OutputError::Missing)?;
+        if !older.is_empty() {
+            tracing::warn!(
+                "the agent {agent} has rotated {file}, so the beginning of this output may be missing"
+            );
+        }
         Ok([older, newer].concat())
     }
 }

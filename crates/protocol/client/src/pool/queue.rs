@@ -242,8 +242,8 @@ impl TaskQueue {
         Some((entry, waited))
     }
 
-    /// Chooses the tasks for an offer, and records their attempts. Local tasks come first, and then those
-    /// whose wait for their hosts is over. Within each group, the oldest comes first.
+    /// Chooses the tasks for an offer, and records their attempts. Those that prefer its host come first, and
+    /// then all that accept it. Within each group, the oldest comes first.
     pub fn place(&mut self, offer: &Offer, now: Duration) -> Vec<TaskInfo> {
         let mut candidates = Vec::new();
         // Without this, a stream of local tasks would starve a task whose hosts are dead.
@@ -252,7 +252,8 @@ impl TaskQueue {
         {
             candidates.push(*first);
         }
-        let local = self.waiting.iter().filter(|(_, entry)| entry.task.is_local_on(&offer.hostname));
+        let local =
+            self.waiting.iter().filter(|(_, entry)| entry.task.preferred_hosts.contains(&offer.hostname));
         candidates.extend(local.map(|(position, _)| *position));
         candidates.extend(self.waiting.keys());
 

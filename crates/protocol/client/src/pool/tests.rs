@@ -108,6 +108,18 @@ fn while_other_tasks_start_locally_a_task_takes_only_room_that_has_returned() {
 }
 
 #[test]
+fn tasks_without_a_preference_do_not_pass_older_ones_whose_wait_is_over() {
+    let mut queue = TaskQueue::default();
+    for task in [near("dead"), near("dead"), task().cpus(4.0), task().cpus(4.0)] {
+        queue.submit(task, START);
+    }
+
+    for (seconds, id) in [(0, "task-3-1"), (2, "task-1-1"), (2, "task-2-1")] {
+        assert_eq!(launched_id(&mut queue, "a", seconds).as_deref(), Some(id));
+    }
+}
+
+#[test]
 fn local_tasks_come_first_but_do_not_starve_a_task_whose_host_is_dead() {
     let mut queue = TaskQueue::default();
     queue.submit(near("dead"), START);
