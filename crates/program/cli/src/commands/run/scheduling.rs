@@ -1,4 +1,7 @@
 //! The scheduler of a run: launches its tasks, follows their states, and copies their output.
+//!
+//! The pool's table decides what an update means. The run is no pool, because a person reads its output: it
+//! never repeats a command that has started, and it waits for an agent that is cut off.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -8,6 +11,7 @@ use futures::future::{LocalBoxFuture, pending};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
 use mesarch_client::builders::{TaskBuilder, is_terminal};
+use mesarch_client::pool::{End, end_of};
 use mesarch_client::scheduler::{Event, Options, Scheduler};
 use mesarch_client::v1::{AgentId, Offer, TaskId, TaskInfo, TaskState, TaskStatus, task_status::Reason};
 use mesarch_client::{AgentChannel, CallError, Ended};
@@ -17,7 +21,7 @@ use mesarch_types::text::first_few;
 use rustix::process::Signal;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{Arguments, GPU_CAPABILITY, Placement, outcome, replacement, session, waiting};
 use crate::commands::exec::RemoteCommand;
@@ -29,6 +33,8 @@ use crate::task_output::{Copier, Forbidden, Sandbox, Stream, is_broken_pipe};
 
 /// Filter duration for declined offers, which are too small or no longer needed.
 const REFUSE: Duration = Duration::from_secs(1);
+/// Keeps an agent that drops every launch from causing a busy loop.
+const RELAUNCH_PAUSE: Duration = Duration::from_millis(500);
 /// Time for which tasks that need no GPUs wait for agents without GPUs.
 const GPU_AGENTS_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for the request for the other agents. Signals are not handled meanwhile.
@@ -76,12 +82,6 @@ impl Task {
     fn is_live(&self) -> bool {
         self.launch.is_some() && !self.state().is_some_and(is_terminal)
     }
-}
-
-/// Returns true if a reconciliation says that the masters do not have the task.
-fn is_absent(status: &TaskStatus) -> bool {
-    matches!(status.state(), TaskState::TaskGone | TaskState::TaskUnknown | TaskState::TaskLost)
-        && status.reason() == Reason::Reconciliation
 }
 
 /// A subscribed run.
@@ -524,24 +524,14 @@ impl<'a> Run<'a> {
         };
 
         let task = &mut self.tasks[index];
-        let mut was_uncertain = false;
+        let is_confirmed = task.launch.as_ref().is_some_and(|launch| !launch.is_uncertain);
         if let Some(launch) = &mut task.launch {
-            was_uncertain = launch.is_uncertain;
             launch.is_uncertain = false;
         }
-        let was_never_launched = was_uncertain && is_absent(status);
-        let was_offer_rescinded =
-            status.state() == TaskState::TaskDropped && status.reason() == Reason::InvalidOffers;
-        if was_never_launched || was_offer_rescinded {
-            // The task needs another offer.
-            task.launch = None;
-            task.status = None;
-            return self.scheduler.calls().revive(&[]).await;
-        }
-
-        // This update of the masters has no exit status. The agent's own update follows.
-        if status.reason() == Reason::Reconciliation && status.state() == TaskState::TaskFailed {
-            return Ok(());
+        match end_of(status, is_confirmed) {
+            Some(End::NoStart) => return self.launch_again(index, status).await,
+            Some(End::Pending) => return Ok(()),
+            Some(End::Program | End::Machine | End::Preemption) | None => {}
         }
         if task.state() == Some(status.state()) {
             return Ok(());
@@ -602,6 +592,20 @@ impl<'a> Run<'a> {
         } else {
             Ok(())
         }
+    }
+
+    /// Lets a task that has never started wait for another offer.
+    async fn launch_again(&mut self, index: usize, status: &TaskStatus) -> Result<(), CallError> {
+        let task = &mut self.tasks[index];
+        task.status = None;
+        let Some(launch) = task.launch.take() else { return Ok(()) };
+
+        // Offers are rescinded all the time. Any other cause may last, so the user must see it.
+        if status.state() == TaskState::TaskDropped && status.reason() != Reason::InvalidOffers {
+            eprint(&format!("{}; trying again", outcome::describe(status, &launch.host, &[])));
+            sleep(RELAUNCH_PAUSE).await;
+        }
+        self.scheduler.calls().revive(&[]).await
     }
 
     fn report_state(&self, index: usize) {
