@@ -5,6 +5,7 @@ mod failover_time;
 mod handover;
 mod lost_agents;
 pub(crate) mod lost_history;
+mod overloaded_leader;
 mod repeated_leader_kill;
 mod silent_leader;
 mod slow_disk_clock_skew;

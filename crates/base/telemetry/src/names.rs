@@ -111,6 +111,8 @@ declare_metrics! {
         "1 while this master is the leader and has started its term.";
     MASTER_LEADER_SILENT = "mesarch_master_leader_silent": Gauge in Count,
         "1 if the leader's client port does not answer this follower, which asks once a minute.";
+    LEADER_LAG_SECONDS = "mesarch_leader_lag_seconds": Histogram in Seconds,
+        "Time for which the leader's work waits in its own queues, and for a CPU. The timeouts of agents and frameworks wait as long.";
     MASTER_LEADERLESS_SECONDS = "mesarch_master_leaderless_seconds": Histogram in Seconds,
         "Time without a working leader before each term that this master began.";
     CLUSTER_LAST_LEADERLESS_SECONDS = "mesarch_cluster_last_leaderless_seconds": Gauge in Seconds,

@@ -47,6 +47,8 @@ pub struct Leader {
 struct SharedState {
     config: Config,
     now: Millis,
+    /// See [`Leader::set_watermark`].
+    watermark: Millis,
     proposals: ProposalTracker,
     timers: Timers,
     counters: Counters,
@@ -79,6 +81,7 @@ impl Leader {
     pub fn begin(config: Config, state: &State, index: u64, now: Millis) -> (Self, Vec<Output>) {
         let shared = SharedState {
             now: now.max(state.now()),
+            watermark: Millis::FOREVER,
             proposals: ProposalTracker::default(),
             timers: Timers::default(),
             counters: Counters::default(),
@@ -102,7 +105,7 @@ impl Leader {
 
         let mut context = leader.shared.context(state);
         leader.components.begin(&mut context);
-        leader.components.run_due(&mut context);
+        leader.components.run_due(&mut context, Millis::FOREVER);
         let outputs = leader.shared.proposals.take();
         (leader, outputs)
     }
@@ -112,18 +115,34 @@ impl Leader {
     /// `state` is the newest published state, at least as new as the input. `now` is the cluster time.
     pub fn step(&mut self, state: &State, now: Millis, input: Input) -> Vec<Output> {
         self.shared.now = now.max(self.shared.now);
+        let watermark = self.shared.watermark;
         let mut context = self.shared.context(state);
         self.components.handle_input(&mut context, input);
-        self.components.run_due(&mut context);
+        self.components.run_due(&mut context, watermark);
         self.shared.proposals.take()
+    }
+
+    /// Declares that all inputs which arrived before the cluster time `watermark` have been passed to
+    /// [`Self::step`]. Timers for later times wait, because the answer that they check for may still be in a
+    /// queue of this master.
+    ///
+    /// A caller without queues never calls this, and timers then follow the clock.
+    pub fn set_watermark(&mut self, watermark: Millis) {
+        self.shared.watermark = watermark;
+    }
+
+    /// The cluster time of the earliest timer. It needs a [watermark](Self::set_watermark) of at least that
+    /// time.
+    pub fn next_timer(&self) -> Option<Millis> {
+        self.shared.timers.next()
     }
 
     /// The cluster time at which [`Input::Wake`] is needed if there is no earlier input. It may be in the
     /// past.
     pub fn next_wake(&self) -> Option<Millis> {
         let planner = self.components.planner.next(&self.components.index, self.shared.now);
-        let others =
-            [self.shared.timers.next(), self.shared.proposals.next_retry(), self.components.batch.next()];
+        let timer = self.next_timer().filter(|at| *at <= self.shared.watermark);
+        let others = [timer, self.shared.proposals.next_retry(), self.components.batch.next()];
         let inverse = self.components.inverse.next(&self.components.index, self.shared.now);
         let expiry =
             self.components.index.allocators().filter_map(|allocator| allocator.next_expiry_wake()).min();
@@ -288,8 +307,8 @@ impl Components {
         }
     }
 
-    fn run_due(&mut self, context: &mut StepContext<'_>) {
-        while let Some(timer) = context.timers.pop_due(context.now) {
+    fn run_due(&mut self, context: &mut StepContext<'_>, watermark: Millis) {
+        while let Some(timer) = context.timers.pop_due(context.now.min(watermark)) {
             self.handle_timer(context, timer);
         }
 

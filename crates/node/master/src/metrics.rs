@@ -115,6 +115,10 @@ pub(crate) fn plan_landed(offers: usize, took: std::time::Duration) {
     metrics::histogram!(names::ALLOCATOR_PLAN_OFFERS).record(offers as f64);
 }
 
+pub(crate) fn leader_lag(lag: mesarch_types::Millis) {
+    metrics::histogram!(names::LEADER_LAG_SECONDS).record(std::time::Duration::from_millis(lag.0));
+}
+
 pub(crate) fn removals_held(agents: u64) {
     metrics::gauge!(names::MASTER_AGENT_REMOVALS_HELD).set(agents as f64);
 }

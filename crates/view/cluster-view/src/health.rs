@@ -58,7 +58,7 @@ pub struct ForwarderFault {
     pub text: String,
 }
 
-/// The facts that only the leader's allocator has. The lists may be incomplete in a large cluster.
+/// The facts that only the leader task has. The lists may be incomplete in a large cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AllocationHealth {
     /// `None` until the leader's first report.
@@ -69,6 +69,8 @@ pub struct AllocationHealth {
     pub agents: AgentHealth,
     /// Number of lost agents that are not marked unreachable, because too many agents are disconnected.
     pub removals_held: u64,
+    /// The longest recent delay of the leader's work, in milliseconds, if the leader is overloaded.
+    pub overload_lag_ms: Option<u64>,
     /// The cluster time at which each disconnected framework is removed, in milliseconds, by id.
     pub failover_ends: BTreeMap<String, u64>,
 }

@@ -88,6 +88,7 @@ impl View {
         problems.extend(lost_history(health));
 
         problems.extend(self.frequent_elections(health.now_ms));
+        problems.extend(overloaded_leader(health));
         problems.extend(held_removals(health));
         problems.extend(self.policy_problem(PolicyFault::Failing));
         problems.extend(self.policy_problem(PolicyFault::OverBudget));
@@ -744,6 +745,18 @@ fn point_to_path_to_leader(health: &Health, problems: &mut [Problem]) {
             leader.label_at(&leader.client)
         );
     }
+}
+
+fn overloaded_leader(health: &Health) -> Option<Problem> {
+    let lag_ms = health.allocation.overload_lag_ms?;
+    let found = problem(
+        Code::LeaderOverloaded,
+        format!("The leader is overloaded: its work waits for up to {}", precise_duration(lag_ms)),
+        "Offers and updates are late, and lost agents are noticed later",
+        "Give the masters more CPU time, or slow down the framework with the most calls; the dashboard \
+         Failover shows them",
+    );
+    Some(about(found, Kind::Master, health.leader, None))
 }
 
 fn held_removals(health: &Health) -> Option<Problem> {

@@ -10,6 +10,7 @@ mod frameworks;
 mod lost_history;
 mod offer_expiry;
 mod outages;
+mod overload;
 mod planning;
 mod removal;
 mod scene;

@@ -15,7 +15,7 @@ use mesarch_state::{
 };
 use mesarch_types::{AgentId, FrameworkId, Millis, OfferId};
 use prost::Message;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::{
     leader::{
@@ -50,6 +50,8 @@ pub(crate) enum EffectTask {
     Send { link: Link, message: ToAgent },
     /// Close the link of an agent.
     CloseLink { link: Link, reason: CloseReason },
+    /// Report that all earlier tasks are done, see [`lag`](super::lag).
+    Marker(oneshot::Sender<()>),
 }
 
 /// Executes effects. Cheap to clone.
@@ -74,6 +76,10 @@ impl EffectExecutor {
                 EffectTask::Open { stream, subscribed } => self.open(stream, *subscribed, leader.clone()),
                 EffectTask::Send { link, message } => self.send(&leader, link, &message),
                 EffectTask::CloseLink { link, reason } => self.links.dismiss(link, reason),
+                EffectTask::Marker(passed) => {
+                    // The receiver is gone if the term has ended.
+                    let _ = passed.send(());
+                }
             }
         }
     }

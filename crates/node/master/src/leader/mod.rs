@@ -10,6 +10,7 @@ mod changed_stacks;
 pub(crate) mod effect_executor;
 pub(crate) mod event_queue;
 pub(crate) mod events;
+mod lag;
 pub(crate) mod leadership;
 mod leadership_loop;
 pub(crate) mod operator_streams;
@@ -120,6 +121,8 @@ pub(crate) enum LeaderInput {
         /// The SUBSCRIBED event, which is sent first.
         subscribed: Box<Event>,
     },
+    /// The marker has passed all queues, see [`lag`].
+    Marker,
 }
 
 /// A queued proposal with a fixed position in the order of commands. Resolves when the command is applied or

@@ -22,7 +22,10 @@ use tokio::{
 
 use super::{Deps, EnqueueError, LeaderHandle, LeaderInput, PendingProposal};
 use crate::{
-    leader::effect_executor::{EFFECT_TASKS_MAX, EffectTask},
+    leader::{
+        effect_executor::{EFFECT_TASKS_MAX, EffectTask},
+        lag::LagMeter,
+    },
     metrics,
     replica::{
         clock::Clock,
@@ -62,6 +65,7 @@ pub(super) struct Term {
     effect_backlog: VecDeque<EffectTask>,
     outbound: mpsc::Sender<EffectTask>,
     effects: JoinHandle<()>,
+    lag: LagMeter,
     /// The offer plan that is being committed, and the start of the step that created it.
     plan: Option<(PlanInFlight, Instant)>,
     /// Time of the last update of the metrics.
@@ -100,11 +104,12 @@ impl Term {
         let AppliedEntry { index, published, .. } = first;
 
         let read = tokio::task::spawn_blocking(move || Leader::begin(config, &published.state, index, now));
-        let (core, outputs) = match read.await.map_err(JoinError::try_into_panic) {
+        let (mut core, outputs) = match read.await.map_err(JoinError::try_into_panic) {
             Ok(read) => read,
             Err(Ok(panic)) => resume_unwind(panic),
             Err(Err(_never_run)) => return None,
         };
+        core.set_watermark(now);
 
         let (outbound, tasks) = mpsc::channel(EFFECT_TASKS_MAX);
         let effects = tokio::spawn(deps.effect_executor.clone().run(leader.clone(), tasks));
@@ -120,6 +125,7 @@ impl Term {
             effect_backlog: VecDeque::new(),
             outbound,
             effects,
+            lag: LagMeter::new(now),
             plan: None,
             last_metrics: Instant::now(),
             removals_held: 0,
@@ -137,7 +143,7 @@ impl Term {
     /// Clients lose their connections to a suspended master. In a new term they are expected to return.
     /// Otherwise, they would count as disconnected, and some of their tasks would be killed at once.
     pub(super) async fn run(&mut self, entries: &mut mpsc::Receiver<AppliedEntry>) {
-        // In a large cluster, reading the state at the start of the term can take seconds.
+        // No client has connected to this term yet.
         self.clock.take_suspension();
         loop {
             if self.clock.take_suspension() {
@@ -147,6 +153,7 @@ impl Term {
 
             self.handles.event_log.lock().advance(Instant::now());
             self.take_burst(entries);
+            self.send_marker();
             let wake = self.wake();
             let has_room = self.has_room();
             let event = tokio::select! {
@@ -214,14 +221,17 @@ impl Term {
         while let Ok(message) = inbox.try_recv() {
             match message {
                 LeaderInput::Open { stream, .. } => stream.close(None),
-                LeaderInput::Input(_) | LeaderInput::Explain { .. } => {}
+                LeaderInput::Input(_) | LeaderInput::Explain { .. } | LeaderInput::Marker => {}
             }
         }
 
         for task in effect_backlog {
             match task {
                 EffectTask::Open { stream, .. } => stream.close(None),
-                EffectTask::Perform { .. } | EffectTask::Send { .. } | EffectTask::CloseLink { .. } => {}
+                EffectTask::Perform { .. }
+                | EffectTask::Send { .. }
+                | EffectTask::CloseLink { .. }
+                | EffectTask::Marker(_) => {}
             }
         }
     }
@@ -261,7 +271,25 @@ impl Term {
                 drop(answer.send(why));
             }
             Event::Input(LeaderInput::Open { stream, subscribed }) => self.open_stream(stream, subscribed),
+            Event::Input(LeaderInput::Marker) => {
+                if let Some(watermark) = self.lag.returned(self.clock.now()) {
+                    self.core.set_watermark(watermark);
+                    self.step(Input::Wake, None);
+                }
+            }
             Event::EffectSlotFree => self.flush_effect_backlog(),
+        }
+    }
+
+    /// Sends a marker if one is due, see [`lag`](super::lag).
+    fn send_marker(&mut self) {
+        let now = self.clock.now();
+        if let Some(due) = self.lag.next_due(self.core.next_timer())
+            && due <= now
+        {
+            let marker = self.lag.send(self.leader.clone(), due, now);
+            self.effect_backlog.push_back(marker);
+            self.flush_effect_backlog();
         }
     }
 
@@ -286,6 +314,7 @@ impl Term {
             hoarding: self.core.hoarding_ids().take(REPORTED_MAX).map(ToString::to_string).collect(),
             agents: AgentHealth { conditions, expected_starts, ..AgentHealth::default() },
             removals_held: self.removals_held,
+            overload_lag_ms: self.lag.overload(self.clock.now()).map(|lag| lag.0),
             failover_ends: self
                 .core
                 .failover_ends()
@@ -427,7 +456,9 @@ impl Term {
 
     fn wake(&self) -> Instant {
         let latest = self.last_metrics + METRICS_INTERVAL;
-        self.core.next_wake().map_or(latest, |at| self.clock.instant_of(at).min(latest))
+        let marker = self.lag.next_due(self.core.next_timer());
+        let earliest = self.core.next_wake().into_iter().chain(marker).min();
+        earliest.map_or(latest, |at| self.clock.instant_of(at).min(latest))
     }
 }
 

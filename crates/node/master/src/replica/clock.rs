@@ -7,7 +7,12 @@
 //! Cluster time stands still while the process does not run, for example because its container is paused.
 //! Clients could not reach the leader in this time, so it must not count for their timeouts.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::{
+    io,
+    sync::Arc,
+    thread,
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
 
 use mesarch_types::{Millis, WallMillis};
 use parking_lot::Mutex;
@@ -15,8 +20,9 @@ use parking_lot::Mutex;
 /// Maximum cluster time that a new term adds for the period without a leader.
 pub(crate) const ABSENCE_MAX: Millis = Millis::from_secs(10);
 
-/// Maximum interval between two readings of the clock while a leader runs. A leader reads the clock at least
-/// every second, unless a step takes longer. After a longer interval, the process was suspended.
+/// Interval at which the clock's own thread reads it.
+const TICK: Duration = Duration::from_secs(1);
+/// Maximum interval between two readings of the clock. After a longer one, the process was suspended.
 const RUNNING_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Cluster time and wall-clock time of this process.
@@ -54,8 +60,24 @@ impl Anchor {
 }
 
 impl Clock {
-    /// Creates a clock that starts at zero. The time is valid after [`begin_term`](Self::begin_term).
-    pub(crate) fn new() -> Self {
+    /// Starts a clock at zero. The time is valid after [`begin_term`](Self::begin_term).
+    ///
+    /// A thread reads the clock until it is dropped. The leader task cannot do that: under overload it waits
+    /// for seconds, and a new term would then make all clients connect again, which adds to the load.
+    pub(crate) fn start() -> io::Result<Arc<Self>> {
+        let clock = Arc::new(Self::new());
+        let weak = Arc::downgrade(&clock);
+        thread::Builder::new().name("clock".to_owned()).spawn(move || {
+            while let Some(clock) = weak.upgrade() {
+                clock.now();
+                drop(clock);
+                thread::sleep(TICK);
+            }
+        })?;
+        Ok(clock)
+    }
+
+    fn new() -> Self {
         Self { anchor: Mutex::new(Anchor::new(Millis::ZERO)) }
     }
 

@@ -211,7 +211,7 @@ impl Master {
         let admission = admission.advertised_as(crate::security::host_of(&advertise.client));
 
         let raft = raft.open()?;
-        let clock = Arc::new(Clock::new());
+        let clock = Clock::start().map_err(StartError::Threads)?;
         let (replica, handles) = MasterStateMachine::new(Millis(options.state_digest_interval_ms));
         let raft_threads = RaftRuntime::new().map_err(StartError::Threads)?;
         let raft_options = consensus_options(&options, advertise.clone());
