@@ -47,6 +47,8 @@ pub(crate) struct Scheduler {
     pub(crate) offers_seen: u64,
     /// True if the scheduler answers no offers, also after the faults have ended.
     pub(crate) is_silent: bool,
+    /// Number of offers that the scheduler has ignored although it answers others.
+    pub(crate) lapses: u64,
     /// For each task: true if the scheduler has received its final state. The key includes the framework,
     /// because a removed framework starts again with a new id.
     pub(crate) has_final_state: BTreeMap<(FrameworkId, TaskId), bool>,
@@ -71,6 +73,7 @@ impl Scheduler {
             wants: 4,
             offers_seen: 0,
             is_silent: false,
+            lapses: 0,
             has_final_state: BTreeMap::new(),
             named: 0,
             spare: BTreeSet::new(),
@@ -307,11 +310,15 @@ impl World {
 
     fn answer_offer(&mut self, number: usize, framework: FrameworkId, offer: OfferId) {
         let refuse = Refuse { duration: Millis([0, 1000, 5000, 20_000][self.rng.index(4)]) };
-        let idle = self.schedulers[number].is_silent || !self.is_calm() && self.rng.chance(5);
-        let offers = vec![offer];
-        if idle {
+        if self.schedulers[number].is_silent {
             return;
         }
+        if !self.is_calm() && self.rng.chance(5) {
+            self.schedulers[number].lapses += 1;
+            return;
+        }
+
+        let offers = vec![offer];
         if self.schedulers[number].wants == 0 || self.rng.chance(20) {
             return self.call(number, Command::DeclineOffers(DeclineOffers { framework, offers, refuse }));
         }

@@ -151,7 +151,10 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
         Some(in_offers) if obstacle == Some(SLOT_IGNORES_SIBLINGS) => Some(in_offers),
         in_offers => obstacle.or(in_offers),
     };
-    deadlines.expect(promise.unwrap_or(SLOT_STARTS), START_AFTER_OFFERS_SECONDS, slot.name, ());
+    // A framework that works between its lapses begins to hang anew with each, which costs another timeout.
+    let lapses: u64 = snapshot.world.schedulers.iter().map(|scheduler| scheduler.lapses).sum();
+    let hangs = if promise == Some(HUNG_FRAMEWORKS_DELAY_LITTLE) { lapses } else { 0 };
+    deadlines.expect(promise.unwrap_or(SLOT_STARTS), START_AFTER_OFFERS_SECONDS, slot.name, hangs);
 
     if can_start_at_once(snapshot, slot) {
         let has_quota = snapshot.limit(team).is_some()

@@ -333,12 +333,9 @@ impl<'a> AgentFacts<'a> {
             && host.slowness.until <= world.now;
         let mut conditions = world.master.leader.iter().flat_map(|leader| leader.agent_conditions());
         // A place from a backup can have resources that the agent no longer has. A stack gives that place up
-        // only when it is resumed.
-        let is_paused = |id| state.stack_of(id).is_some_and(|stack| stack.pause.is_some());
-        let mut holders = record.ledger.used().keys();
-        let awaits_resume = record.ledger.is_overcommitted() && holders.any(|(id, _)| is_paused(id));
+        // only when it is resumed, and has found another one.
         let is_closed = conditions.any(|(id, _)| *id == record.id)
-            || awaits_resume
+            || record.ledger.is_overcommitted()
             || record.administration.deactivated
             || record.unavailability.is_some()
             || !state.is_whitelisted(record);
