@@ -48,7 +48,10 @@ class Size:
 
     def within(self, limit: dict[str, float]) -> "Size":
         """Returns the part that the limit of a quota allows."""
-        return Size(*(min(amount, limit.get(name, amount)) for name, amount in [("cpus", self.cpus), ("mem", self.mem), ("gpus", self.gpus)]))
+        cpus = min(self.cpus, limit.get("cpus", self.cpus))
+        mem = min(self.mem, limit.get("mem", self.mem))
+        gpus = min(self.gpus, limit.get("gpus", self.gpus))
+        return Size(cpus, mem, gpus)
 
 
 @dataclass(frozen=True)
