@@ -252,7 +252,7 @@ class Session:
         if self._refused_since is None:
             self._refused_since = time.monotonic()
             log.warning("the masters refuse the framework; renew its token within %s s, or they kill its tasks: %s", timeout, refusal)
-        # That warning would blame the masters.
+        # The warning of an outage would blame the masters instead of the token.
         self._cancel_outage_warning()
 
         if time.monotonic() - self._refused_since >= timeout:

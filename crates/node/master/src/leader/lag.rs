@@ -24,7 +24,7 @@ const MARKER_INTERVAL: Millis = Millis::from_secs(1);
 const LATE_FROM: Millis = Millis(500);
 /// Time for which late markers are remembered.
 const WINDOW: Millis = Millis::from_secs(30);
-/// Sum of their lags from which the leader is overloaded. A single stall of the machine stays below it.
+/// Sum of the late markers' lags from which the leader is overloaded. One short stall stays below it.
 const OVERLOADED_FROM: Millis = Millis::from_secs(10);
 
 /// Sends one marker at a time, and remembers the late ones.

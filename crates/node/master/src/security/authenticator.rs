@@ -209,8 +209,8 @@ impl Authenticator {
     /// and a task must not be able to lock out a framework on its machine. `user` is `None` unless the user
     /// exists, because an unknown name may be a mistyped password.
     ///
-    /// A wrong token is called wrong even above the limit, because its client must renew it. So is any wrong
-    /// credential at an agent, which then ends the sessions of the user.
+    /// A wrong token gets the error `Invalid` even above the limit, because its client must renew the token.
+    /// An agent gets that error for any wrong credential, because it then ends the sessions of the user.
     fn failed(
         &self,
         source: &LoginSource,

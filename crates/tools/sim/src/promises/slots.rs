@@ -151,7 +151,7 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
         Some(in_offers) if obstacle == Some(SLOT_IGNORES_SIBLINGS) => Some(in_offers),
         in_offers => obstacle.or(in_offers),
     };
-    // A framework that works between its lapses begins to hang anew with each, which costs another timeout.
+    // Each offer that a working framework ignores can cost another timeout, so it restarts the deadline.
     let lapses: u64 = snapshot.world.schedulers.iter().map(|scheduler| scheduler.lapses).sum();
     let hangs = if promise == Some(HUNG_FRAMEWORKS_DELAY_LITTLE) { lapses } else { 0 };
     deadlines.expect(promise.unwrap_or(SLOT_STARTS), START_AFTER_OFFERS_SECONDS, slot.name, hangs);
