@@ -28,8 +28,7 @@ pub(crate) fn reference() -> Result<ExitCode> {
 
 /// Tests parsers with random input for this number of seconds.
 pub(crate) fn fuzz(seconds: u64, seed: Option<u64>) -> Result<ExitCode> {
-    let mut cargo =
-        cargo(&["run", "--release", "--quiet", "--package", "mesarch-sim", "--bin", "mesarch-fuzz", "--"])?;
+    let mut cargo = release_program("mesarch-fuzz")?;
     cargo.args(["--seconds", &seconds.to_string()]);
     cargo.args(seed.map(|seed| format!("--seed={seed}")));
     finish(cargo)
@@ -54,16 +53,22 @@ pub(crate) fn fuzz_all(minutes: u64, seed: Option<u64>) -> Result<ExitCode> {
 
 /// Runs the simulator with these options.
 pub(crate) fn sim(options: &[String]) -> Result<ExitCode> {
-    let mut cargo =
-        cargo(&["run", "--release", "--quiet", "--package", "mesarch-sim", "--bin", "mesarch-sim", "--"])?;
+    let mut cargo = release_program("mesarch-sim")?;
     cargo.args(options);
     finish(cargo)
+}
+
+/// Creates the command that builds and runs a program of the workspace. Its arguments can follow.
+fn release_program(name: &str) -> Result<Command> {
+    // With `--package`, third-party crates would get fewer features than in the release build of `mesarch`,
+    // so cargo would build all cores again.
+    cargo(&["run", "--release", "--quiet", "--bin", name, "--"])
 }
 
 /// Tests that the simulator detects known bugs.
 pub(crate) fn sim_with_faults() -> Result<ExitCode> {
     let mut cargo = cargo(&["test", "--release", "--package", "mesarch-sim", "--features", "faults"])?;
-    cargo.args(["--test", "integration", "--target-dir", crate::self_test::TARGET, "faults::"]);
+    cargo.args(["--test", "simulator", "--target-dir", crate::self_test::TARGET, "faults::"]);
     finish(cargo)
 }
 

@@ -227,8 +227,7 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
             run.ignored_tests("crates", Profile::Dev, &[])?;
         }
         Part::Simulator => {
-            let long_tests =
-                ["test", "--release", "--package=mesarch-sim", "--test=integration", "--", "--ignored"];
+            let long_tests = ["test", "--release", "--workspace", "--test=simulator", "--", "--ignored"];
             run.cargo("simulator with fixed seeds", &long_tests)?;
             let options = ["--seeds", SIM_SEEDS, "--first", &seed.to_string()].map(str::to_owned);
             run.step("simulator with new seeds", || steps::sim(&options))?;
