@@ -21,7 +21,7 @@ start_load() {
 stop_load() {
   stop_server load
   cut -d' ' -f1,2 requests.load | sort | uniq --count
-  if grep --quiet failed requests.load; then false; fi
+  if grep --max-count=20 ^failed requests.load; then false; fi
   (($(wc -l <requests.load) > 100))
 }
 
