@@ -157,8 +157,13 @@ impl World {
 
     // The log.
 
+    /// Returns true while the leader drops some of its proposals.
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.now < self.master.overloaded_until
+    }
+
     fn drops_proposal(&mut self) -> bool {
-        self.now < self.master.overloaded_until && self.rng.chance(OVERLOAD_LOSS_PERCENT)
+        self.is_overloaded() && self.rng.chance(OVERLOAD_LOSS_PERCENT)
     }
 
     /// Schedules a proposal after all earlier ones.
@@ -522,6 +527,13 @@ impl World {
         let Some(agent) = self.master.conns.get(&conn).map(|end| end.agent) else {
             return;
         };
+
+        if let ToMaster::Update { key, .. } = &message
+            && self.is_overloaded()
+        {
+            self.promises.update_met_overload(key.launch);
+        }
+
         let link = self.link(conn);
         let input = match message {
             ToMaster::Hello(hello) => Input::LinkOpened {

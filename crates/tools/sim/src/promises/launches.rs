@@ -7,7 +7,7 @@ use mesarch_state::{
     command::OfferItem,
     model::{Offer, Task, stack::WaitReason},
 };
-use mesarch_types::{AgentId, FrameworkId, Millis, OfferId, Role};
+use mesarch_types::{AgentId, FrameworkId, LaunchId, Millis, OfferId, Role};
 
 use super::{
     Deadlines,
@@ -36,6 +36,9 @@ pub(super) struct Launches {
     pub(super) granted: Grants,
     /// The log index of each framework's newest launch.
     newest: BTreeMap<FrameworkId, u64>,
+    /// The launches of which an update has reached an overloaded leader. They have reached their agents, but
+    /// the state may lack that fact for minutes: an agent doubles its pause before each repetition.
+    pub(super) reported_in_overload: BTreeSet<LaunchId>,
     pub(super) last: SnapshotSummary,
     /// The times and agents of the ends of tasks that a plan in flight may not know.
     recent_ends: Vec<(Millis, AgentId)>,

@@ -32,7 +32,7 @@ use mesarch_state::{
     Command, Outcome,
     command::{ServiceAction, StepStack},
 };
-use mesarch_types::Millis;
+use mesarch_types::{LaunchId, Millis};
 
 pub(crate) use self::launches::Grants;
 use self::snapshot::Snapshot;
@@ -62,6 +62,11 @@ pub(crate) struct Promises {
 impl Promises {
     pub(crate) fn disturbed(&mut self, now: Millis) {
         self.last_disturbance = now;
+    }
+
+    /// Records that an update of a launch has reached a leader that may drop it.
+    pub(crate) fn update_met_overload(&mut self, launch: LaunchId) {
+        self.launches.reported_in_overload.insert(launch);
     }
 
     pub(crate) fn back_up(&self) -> Grants {

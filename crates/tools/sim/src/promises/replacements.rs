@@ -155,7 +155,7 @@ fn check_end_of_drain(snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>, deadlines
 
     let tasks: Vec<_> = agent.tasks().map(|task| &task.spec.id).collect();
     // An overloaded leader drops the updates that report the ends.
-    let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
+    let is_overloaded = snapshot.world.is_overloaded();
     if !tasks.is_empty() && agent.tasks().all(must_stop) && !is_overloaded {
         deadlines.expect(DRAIN_PROCEEDS, STEP_SECONDS, &agent.record.spec.hostname, tasks);
     }

@@ -216,7 +216,7 @@ fn can_start_at_once(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
 
     // A new agent must first be asked for shared data.
     let has_shared_data = slot.locations.iter().any(|location| matches!(location, Location::Shared(_)));
-    let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
+    let is_overloaded = snapshot.world.is_overloaded();
 
     has_room && !has_offered_quota && has_headroom && !has_shared_data && !is_overloaded
 }

@@ -74,7 +74,7 @@ fn check_outage(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut D
         name.is_some_and(|name| (name.stack, name.service) == (stack, service)) && !is_broken
     };
     // An overloaded leader drops the updates that report the ends.
-    let is_overloaded = snapshot.world.now < snapshot.world.master.overloaded_until;
+    let is_overloaded = snapshot.world.is_overloaded();
     if slot.stack.is_removing_service(service) || processes.any(is_up) || is_overloaded {
         return;
     }

@@ -52,8 +52,13 @@ pub(super) fn check<'a>(snapshot: &Snapshot<'a>, claims: &[Claim<'a>], deadlines
         check_end_of_hold(snapshot, hold, deadlines);
     }
 
+    let reported_in_overload = &snapshot.world.promises.launches.reported_in_overload;
     for agent in snapshot.agents.iter().filter(|agent| agent.works) {
-        for task in agent.tasks().filter(|task| !task.reported) {
+        for task in agent.tasks() {
+            if task.reported || reported_in_overload.contains(&task.launch) {
+                continue;
+            }
+
             let seconds = match snapshot.world.works.get(&task.framework) {
                 Some(work) if work.is_gang => RANK_ARRIVAL_SECONDS * u64::from(work.attempts.unwrap_or(1)),
                 _ => ARRIVAL_SECONDS,
