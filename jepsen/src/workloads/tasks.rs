@@ -327,6 +327,9 @@ impl Actor {
                     }
                     if self.variant == TaskVariant::Reconcile {
                         self.reconcile().await?;
+                        // Each call causes an event for each task. After a slow call, the next tick would be
+                        // due at once, and the events would arrive faster than this loop reads them.
+                        ticks.reset();
                     }
                 }
             }
