@@ -42,7 +42,10 @@ const ENDING_SECONDS: u32 = 2;
 /// The grace period of all tasks, which is long enough for a busy machine.
 const GRACE_NANOSECONDS: i64 = 25_000_000_000;
 /// Maximum time for one change, and for the starts and ends that follow it.
-const DONE_WITHIN: Duration = Duration::from_secs(60);
+///
+/// The faults hit agents that have just started instances. If two agents restart so slowly that they count as
+/// silent, the service waits until an instance has lived for a minute (rule 22 of stacks).
+const DONE_WITHIN: Duration = Duration::from_secs(120);
 
 /// Returns true if the fault kills masters or agents, but no program.
 pub(crate) fn allows(nemesis: Nemesis) -> bool {
