@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use mesarch_client::operator::Operator;
 use mesarch_proto::cluster::{
-    ErrorCode, Freshness, Kind, NameRequest, Stack, StackService, stack::State, stack_event,
+    ErrorCode, Freshness, Kind, NameRequest, Stack, StackService, StackSlot, stack::State, stack_event,
     stack_service::Rollout, stack_slot,
 };
 use mesarch_proto::stack::ChangeReply;
@@ -268,17 +268,22 @@ impl Goal<'_> {
                 check_known(service)?;
                 let is_active =
                     service.runs.iter().any(|run| runs.contains(&run.number) && run.end_time.is_none());
-                let is_stopping = service
-                    .slots
-                    .iter()
-                    .any(|slot| runs.contains(&slot.run) && slot.state() == stack_slot::State::Stopping);
-                if is_active || is_stopping {
+                // The scheduler begins to stop the tasks only after their run has ended.
+                let has_task =
+                    service.slots.iter().any(|slot| runs.contains(&slot.run) && has_live_task(slot));
+                if is_active || has_task {
                     return Ok(None);
                 }
                 Ok(Some(format!("{}: stopped run {}", job_label(stack, job), first_few(runs))))
             }
         }
     }
+}
+
+/// Returns true if a slot has a task that has not ended, on an agent that answers.
+fn has_live_task(slot: &StackSlot) -> bool {
+    use stack_slot::State::{Ready, Starting, Stopping, Unhealthy};
+    matches!(slot.state(), Starting | Ready | Unhealthy | Stopping)
 }
 
 /// Fails if the stack starts no instances.
@@ -400,7 +405,7 @@ fn scaling_result(service: &StackService, replicas: u32) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use mesarch_proto::cluster::{StackRevision, StackSlot};
+    use mesarch_proto::cluster::StackRevision;
 
     use super::*;
 
@@ -522,6 +527,22 @@ mod tests {
             let service = StackService { desired: 1, ready: 1, updated, is_degraded, ..done() };
             assert_eq!(scaling_result(&service, 1).is_some(), is_done);
         }
+    }
+
+    #[test]
+    fn a_stopped_run_is_awaited_until_its_tasks_have_ended() {
+        use stack_slot::State::{Failed, Ready, Starting, Stopping, Unhealthy};
+        let is_awaited = |run, state: stack_slot::State| {
+            let slots = vec![StackSlot { run, state: state.into(), ..Default::default() }];
+            let job = StackService { slots, ..done() };
+            result_of(Goal::RunsEnded { job: "", runs: &[1] }, State::Running, &[job]) == "Ok(None)"
+        };
+
+        for state in [Starting, Ready, Unhealthy, Stopping] {
+            assert!(is_awaited(1, state), "{state:?}");
+        }
+        assert!(!is_awaited(1, Failed));
+        assert!(!is_awaited(2, Ready));
     }
 
     #[test]
