@@ -73,8 +73,11 @@ impl Running {
 
     /// The next line of standard output.
     pub(crate) async fn line(&mut self) -> Result<String> {
-        let line = timeout(WITHIN, self.lines.next_line()).await.context("it says nothing")??;
-        match line {
+        let Ok(line) = timeout(WITHIN, self.lines.next_line()).await else {
+            bail!("it says nothing for {WITHIN:?}; its errors: {:?}", self.remaining_errors().await);
+        };
+
+        match line? {
             Some(line) => Ok(line),
             None => bail!("its output has ended; its errors: {:?}", self.remaining_errors().await),
         }
