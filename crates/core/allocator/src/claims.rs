@@ -41,8 +41,8 @@ pub(crate) struct Claim {
     /// The agents of the planned and outstanding offers that meet the demand. They stand in for the hold.
     offered: Vec<AgentIx>,
     pub(crate) offered_at: Millis,
-    /// True if a client that is later in the order has launched a smaller task during the wait, or if any
-    /// client has kept an offer that the claim could have used until it expired.
+    /// True if a client that is later in the order has launched a smaller task or been served a hold during
+    /// the wait, or if any client has kept an offer that the claim could have used until it expired.
     pub(crate) is_overtaken: bool,
     /// True if the wait is long or has had a hold. Others are not worth a log entry.
     is_recorded: bool,
@@ -354,6 +354,7 @@ impl Claims {
         let had_hold = old.hold.is_some();
         if had_hold && old.demand.kind == DemandKind::Job {
             self.served_at.insert(old.team().into(), now);
+            self.note_served_hold(key.client);
         }
 
         self.claims.insert(key.clone(), Claim::new(old.key, old.framework, old.role, old.demand, now));
@@ -374,6 +375,12 @@ impl Claims {
     pub(crate) fn note_launch(&mut self, client: ClientIx, size: &Quantities) {
         let least = self.launches.entry(client).or_insert_with(|| size.clone());
         *least = Quantities::min(least, size);
+    }
+
+    /// Records that the hold of a client was served. A hold wins against claims of any size, so it counts as
+    /// the smallest possible task.
+    fn note_served_hold(&mut self, client: ClientIx) {
+        self.note_launch(client, &Quantities::default());
     }
 
     /// Returns the least amounts with which each client has launched a task since the last call.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesarch_types::{HoldPrecedence, Millis, Quantities};
+use mesarch_types::{DemandKind, HoldPrecedence, Millis, Quantities};
 
 use super::fit::places_of;
 use crate::{
@@ -44,12 +44,20 @@ pub(super) fn overtaken(
         let total = claim.demand.total();
         let mut smaller =
             launches.iter().filter(|(_, size)| !size.contains(&total) || !claim.demand.ports.is_empty());
-        // A stack can overtake its own slot.
-        if smaller.any(|(other, _)| accounting.compare_clients(claim.key.client, *other).is_le()) {
+        if smaller.any(|(other, _)| comes_before(accounting, claim, *other)) {
             overtaken.push(claim.key.clone());
         }
     }
     overtaken
+}
+
+/// Returns true if a claim is earlier in the order than a client's task. Services come first within a stack.
+fn comes_before(accounting: &Accounting, claim: &Claim, client: ClientIx) -> bool {
+    if client == claim.key.client {
+        claim.key.id.kind == DemandKind::Service
+    } else {
+        accounting.compare_clients(claim.key.client, client).is_le()
+    }
 }
 
 /// The holds that this review checks. Between the regular reviews, these are the holds of new work on changed

@@ -151,6 +151,34 @@ fn a_framework_that_waits_for_its_turn_gets_no_hold() {
     assert_eq!([cluster.places("rich"), cluster.places("small")], ["", ""]);
 }
 
+/// A minimum offer may include an executor, so a framework's tasks may be smaller than its demand.
+#[test]
+fn only_a_service_is_overtaken_by_its_own_framework() {
+    for (kind, places) in [(DemandKind::Job, ""), (DemandKind::Service, "young")] {
+        let mut cluster = Cluster::full();
+        cluster.declare("mixed", "eng", Demand { kind, ..job("cpus:4") });
+        cluster.world.allocator.note_task_size(&"mixed".into(), &"eng".into(), &r("cpus:1"));
+        cluster.pass(10);
+        assert_eq!(cluster.places("mixed"), places);
+    }
+}
+
+/// The small tasks of `stream` could otherwise earn `large` one hold after the other.
+#[test]
+fn a_served_hold_overtakes_earlier_work_of_any_size() {
+    let mut cluster = Cluster::with_hold("eng");
+    cluster.declare("small", "ops", job("cpus:1"));
+    cluster.overtake_and_pass(10);
+    assert_eq!(cluster.places("small"), "");
+
+    cluster.free("young", "cpus:4");
+    cluster.world.expect(&[("large", "eng", "young", "cpus:4")]);
+    cluster.world.launch("large", "eng", "young", "cpus:4");
+    cluster.world.allocator.end_served_waits(&"large".into(), &"young".into(), cluster.world.now);
+    cluster.pass(1);
+    assert_eq!(cluster.places("small"), "young");
+}
+
 #[test]
 fn a_hold_gathers_room_and_ends_with_its_offer() {
     let mut cluster = Cluster::with_hold("eng");

@@ -30,6 +30,7 @@ findings! {
     hold_gathers_beyond_limit,
     hold_outlives_demand,
     hold_takes_rest_of_new_agent,
+    holds_of_later_framework_starve_job,
     hopeless_gangs_leave_cluster_idle,
     hung_framework_delays_each_global_slot,
     hung_framework_delays_each_slot,
