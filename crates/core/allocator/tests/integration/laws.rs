@@ -248,11 +248,12 @@ impl Model {
         };
         let (framework, role, agent) = &holding;
         let view = self.facts.frameworks.get(framework);
-        let is_known =
-            view.is_some_and(|view| view.roles.contains(role)) && self.facts.agents.contains_key(agent);
+        // The offers of a framework are rescinded when it becomes inactive or leaves their role.
+        let may_have_offer = view.is_some_and(|view| view.active && view.roles.contains(role))
+            && self.facts.agents.contains_key(agent);
         let now = self.facts.now;
         self.allocator.recover_resources(framework, role, agent, &part, RecoveryCause::Declined { now });
-        if is_known && refuse_ms > 0 {
+        if may_have_offer && refuse_ms > 0 {
             let filter = RefuseFilter { refused: part, until: now.saturating_add(Millis(refuse_ms)) };
             self.allocator.add_offer_filter(framework, role, agent, filter.clone());
             self.facts.filters.push((holding, filter));
