@@ -214,6 +214,8 @@ fn command(program: &Path, target: &Target, folder: &Path, output: &Path) -> Com
     command.current_dir(folder.join("sources")).env("CARGO_TARGET_DIR", folder.join("build"));
     command.args(["mutants", "--in-place", "--timeout", TEST_SECONDS_MAX]);
     hide_package_variables(&mut command);
+    // Each mutant changes one function.
+    command.env("CARGO_INCREMENTAL", "1");
     // A property test that fails would leave its case for the next mutant.
     command.env("PROPTEST_DISABLE_FAILURE_PERSISTENCE", "1");
     // Most runs fail, and backtraces take time.
