@@ -64,10 +64,28 @@ pub(crate) fn find_room(
         return None;
     }
 
-    book_in_quota(accounting, ended, -1);
+    book_offers(accounting, ended, -1);
     let offers = distribute(accounting, gangs, client, candidates, matches!(scope, Scope::InOrder));
-    book_in_quota(accounting, ended, 1);
+    book_offers(accounting, ended, 1);
     offers
+}
+
+/// Removes offers from the quota and the shares of their holders (`sign` −1), or adds them again (1).
+///
+/// Without its offers, a holder may precede the gang. It would then get the rescinded resources back, with a
+/// new timeout.
+fn book_offers(accounting: &mut Accounting, offers: &[OutstandingOffer], sign: i64) {
+    book_in_quota(accounting, offers, sign);
+    for offer in offers {
+        let leaf = accounting.clients.get(offer.client).leaf;
+        let amounts = accounting.kinds.amounts_of(&offer.resources, |resource| !resource.shared);
+        if sign < 0 {
+            accounting.tree.subtract_held(leaf, &amounts);
+        } else {
+            accounting.tree.replace_held(leaf, &amounts);
+        }
+    }
+    accounting.refresh_order();
 }
 
 /// The offers besides `expired` that must end for a gang; `None` if it would not fit even then.

@@ -115,3 +115,26 @@ fn the_offers_in_the_way_of_a_gang_expire_together() {
     assert!(world.allocator.expire_offers(Millis::from_secs(9)).is_empty());
     assert_eq!(world.allocator.expire_offers(Millis::from_secs(10)).len(), 2);
 }
+
+/// The resources would return to the holder, whose timeout would then never end.
+#[test]
+fn no_offer_ends_early_for_a_gang_that_its_holder_would_precede() {
+    let mut world = two_agents();
+    world.used("gang", "eng", "c", "cpus:1");
+    world.add_agent("c", "cpus:1");
+    world.add_framework("keeper", &["ops"]);
+    declare(&mut world, &gang(2, "cpus:3"));
+    for agent in ["a", "b"] {
+        let offer = IssuedOffer {
+            id: &agent.into(),
+            framework: &"keeper".into(),
+            role: &"ops".into(),
+            agent: &agent.into(),
+            resources: &r("cpus:4"),
+        };
+        world.allocator.offer_issued(offer, Millis::from_secs(5));
+    }
+
+    assert!(world.allocator.expire_offers(Millis::from_secs(10)).is_empty());
+    assert_eq!(world.allocator.expire_offers(Millis::from_secs(15)).len(), 2);
+}

@@ -23,6 +23,7 @@ findings! {
     blocked_new_service_is_not_named,
     blocked_slot_keeps_room_from_sibling,
     drain_sticks_at_limit,
+    gang_loses_rescinded_offer,
     growing_slot_blocks_owed_one,
     guarantee_lets_stream_pass_hold,
     held_room_is_idle_beside_short_job,
