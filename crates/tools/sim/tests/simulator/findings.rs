@@ -20,6 +20,7 @@ macro_rules! findings {
 }
 
 findings! {
+    backfill_keeps_hold_from_gathering,
     blocked_new_service_is_not_named,
     blocked_slot_keeps_room_from_sibling,
     drain_sticks_at_limit,
