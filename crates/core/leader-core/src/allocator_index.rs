@@ -37,6 +37,8 @@ pub(crate) struct AllocatorIndex {
     applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
+    /// The agents on which a deployed stack has freed room since the last plan.
+    pub(crate) vacated: BTreeSet<AgentId>,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
@@ -61,6 +63,7 @@ impl AllocatorIndex {
             settings_version: Epoch::default(),
             applied: AppliedSettings::default(),
             conditions: BTreeMap::new(),
+            vacated: BTreeSet::new(),
         };
         index.set_allocation_settings(state);
 
@@ -243,7 +246,13 @@ impl AllocatorIndex {
                     );
                 }
             }
-            Change::Released { holding, how } => self.release(holding, *how, now),
+            Change::Released { holding, how } => {
+                self.release(holding, *how, now);
+                let stack = state.stack_of(&holding.framework);
+                if *how == Released::Freed && stack.is_some_and(|stack| !stack.is_detached_run) {
+                    self.vacated.insert(holding.agent.clone());
+                }
+            }
             Change::InverseOfferAdded { framework, agent } => {
                 self.allocator.add_inverse_offer(framework, agent)
             }

@@ -13,6 +13,7 @@ use mesarch_state::{
 use mesarch_types::{AgentId, FrameworkId, Millis, Resources, Role};
 
 use crate::{
+    allocator_index::AllocatorIndex,
     proposals::{ProposalKind, RETRY_AFTER},
     step_context::StepContext,
 };
@@ -33,6 +34,19 @@ pub(crate) fn delay_arrivals(context: &StepContext<'_>, allocator: &mut Allocato
     if !arrivals.is_empty() && context.state.stacks().any(|stack| may_need_new_agent(stack)) {
         for agent in &arrivals {
             allocator.delay_offers(agent, context.now);
+        }
+    }
+}
+
+/// Keeps the agents on which stacks have freed room for the owed slots that wait. Call it before each plan.
+///
+/// A slot claims no agent on which another instance has its port or its position. Its stack adds the agent to
+/// the claim after the end of that instance, but the next plan would come first.
+pub(crate) fn delay_vacated(context: &StepContext<'_>, index: &mut AllocatorIndex) {
+    let vacated = std::mem::take(&mut index.vacated);
+    if !vacated.is_empty() && context.state.stacks().any(|stack| may_need_position(stack)) {
+        for agent in &vacated {
+            index.allocator.delay_offers(agent, context.now);
         }
     }
 }
@@ -58,6 +72,15 @@ fn may_need_new_agent(stack: &Stack) -> bool {
             spec.job.is_none() && (spec.is_global || service.slots.values().any(|slot| slot.wait.is_some()))
         })
     })
+}
+
+/// Returns true if a stack has an owed slot that is empty, and that another instance can keep from an agent.
+fn may_need_position(stack: &Stack) -> bool {
+    stack.pause.is_none()
+        && stack.services.iter().any(|(name, service)| {
+            stack.current_spec(name).is_some_and(|spec| spec.limit_per_agent().is_some())
+                && service.slots.values().any(|slot| slot.is_displaced())
+        })
 }
 
 /// Proposes the waits that have changed. One command is in flight at a time, so that no old record can

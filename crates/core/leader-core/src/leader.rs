@@ -329,6 +329,7 @@ impl Components {
         rescind_expired(context, &mut self.index);
         if self.planner.in_flight().is_none() {
             holds::delay_arrivals(context, &mut self.index.allocator);
+            holds::delay_vacated(context, &mut self.index);
             holds::review(context, &mut self.index.allocator);
         }
         self.waits.run(context, &mut self.index.allocator);

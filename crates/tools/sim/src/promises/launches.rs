@@ -219,9 +219,9 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     let mut suspects = Vec::new();
     for slot in waiting_slots(snapshot) {
         let holds = snapshot.holds_of_others(&slot.stack.framework);
-        // A slot claims no agent on which a service has its port. It must first learn of that instance's end.
+        // A new slot claims no agent on which a service has its port. It must first learn of that instance's end.
         let awaits_port = matches!(slot.wait(), Some(WaitReason::LimitPerAgent | WaitReason::Ports));
-        if !has_quota(snapshot, slot, new) || awaits_port {
+        if !has_quota(snapshot, slot, new) || (awaits_port && !slot.is_owed) {
             continue;
         }
         // The search for shared data on a new agent can outlast the 2 s if it must wait for another agent.

@@ -59,6 +59,7 @@ findings! {
     service_waits_behind_hold_of_job,
     service_waits_for_its_own_quota,
     stall_hides_other_service,
+    stream_takes_room_of_scaled_down_service,
     stuck_drain_is_not_named,
     taken_port_is_not_named,
     transition_declines_offer,
