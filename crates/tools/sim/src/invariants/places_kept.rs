@@ -149,6 +149,14 @@ impl Place {
             return false;
         }
 
+        // Another service may have created the data of an unchanged mount on its own agent.
+        let volumes =
+            stack.current_spec(name.service).into_iter().flat_map(|spec| stack.mounted_volumes(spec));
+        let mut homes = volumes.filter_map(|(id, _)| state.volume(&id)?.location.agent());
+        if !self.has_local_data && homes.any(|home| *home != self.agent) {
+            return false;
+        }
+
         let live = state.tasks_of(&stack.framework).filter(|task| !task.state.is_terminal());
         let in_slot = live.filter(|task| SlotName::of(&task.spec.id) == Some(name));
         let mut has_other = false;

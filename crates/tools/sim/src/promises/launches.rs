@@ -200,7 +200,7 @@ fn check_limit(snapshot: &Snapshot<'_>, framework: &FrameworkId, team: &str) -> 
         |task: &Task| task.framework == *framework && task.launch.index == snapshot.world.master.index;
     let is_on_returned = matches!(returned[..], [only] if only.tasks().any(is_new_launch));
 
-    let promise = if is_on_returned && used > limit {
+    let promise = if is_on_returned && used > limit && has_grown {
         RETURNED_PLACE_NEEDS_QUOTA
     } else if !returned.is_empty() {
         return None;

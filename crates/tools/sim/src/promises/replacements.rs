@@ -23,7 +23,7 @@ const STEP_SECONDS: u64 = 50;
 
 pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
     for slots in snapshot.services() {
-        let has_spare_slot = has_had_spare_slot(slots, deadlines);
+        let has_spare_slot = has_had_spare_slot(snapshot, slots, deadlines);
         // The instance of a removed slot may take long to stop.
         let mut agents = slots[0].service.instances.values().map(|instance| snapshot.agent(&instance.agent));
         let has_slow_agent = agents.any(|agent| agent.is_some_and(|agent| !agent.works));
@@ -45,9 +45,12 @@ pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
     }
 }
 
-/// Returns true if a slot has instances, and all of them serve on agents that work.
+/// Returns true if a slot has instances, all of them serve on agents that work, and the masters can know that.
 fn is_healthy(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
-    let serves = |task: &&Task| snapshot.agent(&task.agent).is_some_and(|agent| agent.serves(&task.spec.id));
+    let serves = |task: &&Task| {
+        snapshot.agent(&task.agent).is_some_and(|agent| agent.serves(&task.spec.id))
+            && !snapshot.world.promises.launches.reported_in_overload.contains(&task.launch)
+    };
     slot.is_managed()
         && !is_stated_delay(slot.wait())
         && !slot.tasks.is_empty()
@@ -58,8 +61,9 @@ fn task_ids<'a>(slots: &[SlotFacts<'a>]) -> Vec<&'a TaskId> {
     slots.iter().flat_map(|slot| &slot.tasks).map(|task| &task.spec.id).collect()
 }
 
-/// Returns true if a slot has had two definitions in the present rollout, and no slot was added since.
-fn has_had_spare_slot(slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) -> bool {
+/// Returns true if a slot has had two definitions in the present rollout, and no slot was added since. A team
+/// without a quota has none to own.
+fn has_had_spare_slot(snapshot: &Snapshot<'_>, slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) -> bool {
     let has_two = |slot: &SlotFacts<'_>| {
         let instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
         let reachable = instances.filter(|instance| instance.is_reachable);
@@ -68,7 +72,9 @@ fn has_had_spare_slot(slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) -> boo
 
     let first = &slots[0];
     let owed = slots.iter().filter(|slot| slot.is_owed).count();
-    deadlines.latch(("spare", first.name, first.service.revision, owed), slots.iter().any(has_two))
+    let has_limit = snapshot.limit(first.team()).is_some();
+    deadlines
+        .latch(("spare", first.name, first.service.revision, owed), has_limit && slots.iter().any(has_two))
 }
 
 fn check_rollout(

@@ -228,8 +228,9 @@ fn may_have_predecessor(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let unreachable = unreachable.map(|task| &**task).filter(|task| task.framework == *framework);
     let present = snapshot.state.tasks_of(framework).filter(|task| !task.state.is_terminal());
     let has_unreported_end = present.chain(unreachable).any(|task| {
-        let has_mounts = Program::of(&task.spec.info).is_some_and(|program| !program.mounts.is_empty());
-        has_mounts && snapshot.agent(&task.agent).is_none_or(|agent| !agent.works)
+        let program = Program::of(&task.spec.info);
+        let has_data = program.is_some_and(|program| program.has_image || !program.mounts.is_empty());
+        has_data && snapshot.agent(&task.agent).is_none_or(|agent| !agent.works)
     });
     // An earlier definition waits for the service that has taken its data over.
     let has_gone_back = matches!(slot.service.rollout.phase, Phase::RollingBack | Phase::Failed);

@@ -131,7 +131,16 @@ impl Claim<'_> {
         let may_use_gpus = self.work.is_stack() || self.work.gpus > 0;
         let agents =
             snapshot.open_agents().filter(|agent| may_use_gpus || agent.host.total.size_of("gpus").is_zero());
-        agents.map(|agent| self.size.count_in(room_of(agent), self.tasks)).sum::<i64>() >= self.tasks
+        let usable = agents.filter(|agent| !self.keeps_failing_on(snapshot, agent));
+        usable.map(|agent| self.size.count_in(room_of(agent), self.tasks)).sum::<i64>() >= self.tasks
+    }
+
+    /// Returns true if the job may wait for another agent, because its tasks keep failing on this one.
+    fn keeps_failing_on(&self, snapshot: &Snapshot<'_>, agent: &AgentFacts<'_>) -> bool {
+        let job =
+            snapshot.state.stack_of(self.framework).and_then(|stack| stack.services.get(self.work.name));
+        let mut runs = job.into_iter().flat_map(|job| job.active_runs());
+        !self.work.is_gang && runs.any(|run| run.tasks.keep_failing_on(&agent.record.id))
     }
 
     /// Returns true if room and quotas allow the claim beside these holds.
