@@ -95,7 +95,7 @@ impl Allocator {
         self.offers.remove_agent(agent_ix);
         self.claims.forget_offers_of(agent_ix);
         for client in self.accounting.drop_agent(agent_ix) {
-            self.claims.forget_launches_of(client);
+            self.claims.forget_starts_of(client);
         }
     }
 
@@ -104,7 +104,7 @@ impl Allocator {
         self.accounting.take_arrivals()
     }
 
-    /// Offers an agent only to owed slots until 2 s after its arrival.
+    /// Offers an agent only to owed slots until 2 s after its arrival. A running delay is not extended.
     pub fn delay_offers(&mut self, agent: &AgentId, arrived_at: Millis) {
         self.accounting.delay_offers(agent, arrived_at);
     }
@@ -142,7 +142,7 @@ impl Allocator {
             }
         }
         for client in changes.removed {
-            self.claims.forget_launches_of(client);
+            self.claims.forget_starts_of(client);
         }
     }
 
@@ -198,7 +198,7 @@ impl Allocator {
         }
 
         if self.accounting.release_if_idle(client) {
-            self.claims.forget_launches_of(client);
+            self.claims.forget_starts_of(client);
         }
         self.accounting.remove_if_unreferenced(agent_ix);
     }

@@ -52,6 +52,15 @@ pub(crate) struct Claim {
     pub(crate) checked_at: Millis,
 }
 
+/// The work that has started since the last review.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Starts {
+    /// The least amounts with which each client has launched a task.
+    pub(crate) least_sizes: BTreeMap<ClientIx, Quantities>,
+    /// The clients whose hold for a job was served.
+    pub(crate) served_holds: BTreeSet<ClientIx>,
+}
+
 /// The claims and their holds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Claims {
@@ -62,8 +71,7 @@ pub(crate) struct Claims {
     owed: BTreeSet<ClaimKey>,
     /// The claims of new work that may pass holds.
     passing: BTreeSet<ClaimKey>,
-    /// The least amounts with which each client has launched a task since the last review.
-    launches: BTreeMap<ClientIx, Quantities>,
+    starts: Starts,
     /// The time at which the hold of a job was last served, by top-level role.
     served_at: BTreeMap<Role, Millis>,
     /// The frameworks whose waits the state does not know yet.
@@ -354,7 +362,7 @@ impl Claims {
         let had_hold = old.hold.is_some();
         if had_hold && old.demand.kind == DemandKind::Job {
             self.served_at.insert(old.team().into(), now);
-            self.note_served_hold(key.client);
+            self.starts.served_holds.insert(key.client);
         }
 
         self.claims.insert(key.clone(), Claim::new(old.key, old.framework, old.role, old.demand, now));
@@ -373,27 +381,22 @@ impl Claims {
 
     /// Records the size of a launched task.
     pub(crate) fn note_launch(&mut self, client: ClientIx, size: &Quantities) {
-        let least = self.launches.entry(client).or_insert_with(|| size.clone());
+        let least = self.starts.least_sizes.entry(client).or_insert_with(|| size.clone());
         *least = Quantities::min(least, size);
     }
 
-    /// Records that the hold of a client was served. A hold wins against claims of any size, so it counts as
-    /// the smallest possible task.
-    fn note_served_hold(&mut self, client: ClientIx) {
-        self.note_launch(client, &Quantities::default());
+    /// Returns the work that has started since the last call.
+    pub(crate) fn take_starts(&mut self) -> Starts {
+        std::mem::take(&mut self.starts)
     }
 
-    /// Returns the least amounts with which each client has launched a task since the last call.
-    pub(crate) fn take_launches(&mut self) -> BTreeMap<ClientIx, Quantities> {
-        std::mem::take(&mut self.launches)
+    /// Forgets the starts of a removed client, whose slot will be reused.
+    pub(crate) fn forget_starts_of(&mut self, client: ClientIx) {
+        self.starts.least_sizes.remove(&client);
+        self.starts.served_holds.remove(&client);
     }
 
-    /// Forgets the launches of a removed client, whose slot will be reused.
-    pub(crate) fn forget_launches_of(&mut self, client: ClientIx) {
-        self.launches.remove(&client);
-    }
-
-    /// Records that a smaller task has overtaken a claim, which may then search for agents at once.
+    /// Records that other work has overtaken a claim, which may then search for agents at once.
     pub(crate) fn mark_overtaken(&mut self, key: &ClaimKey) {
         if let Some(claim) = self.claims.get_mut(key) {
             claim.is_overtaken = true;

@@ -61,7 +61,7 @@ pub enum Reason {
     AgentInactive,
     /// The agent's host is not on the whitelist.
     NotWhitelisted,
-    /// The agent has joined or returned less than 2 s ago, and a service may need it.
+    /// The agent has joined, returned or got room less than 2 s ago, and a service may need it.
     JustArrived,
     /// The framework already has an offer or tasks on the agent.
     Holds { resources: String },
@@ -137,7 +137,7 @@ impl fmt::Display for Reason {
             ),
             Self::AgentInactive => f.write_str("the agent is not active; `mesarch get agents` shows its state"),
             Self::NotWhitelisted => f.write_str("the agent's host is not on the whitelist"),
-            Self::JustArrived => f.write_str("the agent has just arrived, and is kept for waiting services for 2 s"),
+            Self::JustArrived => f.write_str("the agent has new room, which is kept for waiting services for 2 s"),
             Self::Holds { resources } => write!(f, "the framework already holds {resources}"),
             Self::NothingFree => f.write_str("all resources of the agent are offered or in use"),
             Self::OfferedToOther { framework } => write!(

@@ -122,7 +122,7 @@ impl PlanRun<'_> {
         let mut bookings = Vec::new();
         for key in self.claims.holds_in_order(Claim::is_new_work) {
             if self.cycle.is_full() || !self.offer_hold(&key) {
-                bookings.push(book_hold(self.accounting, self.claims, &self.claims[&key]));
+                bookings.push(book_hold(self.accounting, &self.claims[&key]));
             }
         }
         self.accounting.refresh_order();

@@ -37,8 +37,8 @@ pub(crate) struct AllocatorIndex {
     applied: AppliedSettings,
     /// The agents that have conditions. Those with a full work disk are not offered.
     pub(crate) conditions: BTreeMap<AgentId, AgentConditions>,
-    /// The agents on which a deployed stack has freed room since the last plan.
-    pub(crate) vacated: BTreeSet<AgentId>,
+    /// The agents on which each stack has freed room since the last plan.
+    pub(crate) vacated: BTreeMap<FrameworkId, BTreeSet<AgentId>>,
 }
 
 /// Tracks the settings applied to the allocator, so that removed settings can be reset.
@@ -63,7 +63,7 @@ impl AllocatorIndex {
             settings_version: Epoch::default(),
             applied: AppliedSettings::default(),
             conditions: BTreeMap::new(),
-            vacated: BTreeSet::new(),
+            vacated: BTreeMap::new(),
         };
         index.set_allocation_settings(state);
 
@@ -248,9 +248,8 @@ impl AllocatorIndex {
             }
             Change::Released { holding, how } => {
                 self.release(holding, *how, now);
-                let stack = state.stack_of(&holding.framework);
-                if *how == Released::Freed && stack.is_some_and(|stack| !stack.is_detached_run) {
-                    self.vacated.insert(holding.agent.clone());
+                if *how == Released::Freed && state.stack_of(&holding.framework).is_some() {
+                    self.vacated.entry(holding.framework.clone()).or_default().insert(holding.agent.clone());
                 }
             }
             Change::InverseOfferAdded { framework, agent } => {

@@ -38,15 +38,16 @@ pub(crate) fn delay_arrivals(context: &StepContext<'_>, allocator: &mut Allocato
     }
 }
 
-/// Keeps the agents on which stacks have freed room for the owed slots that wait. Call it before each plan.
+/// Keeps the agents on which a stack has freed room for its owed slots that wait. Call it before each plan.
 ///
 /// A slot claims no agent on which another instance has its port or its position. Its stack adds the agent to
 /// the claim after the end of that instance, but the next plan would come first.
 pub(crate) fn delay_vacated(context: &StepContext<'_>, index: &mut AllocatorIndex) {
-    let vacated = std::mem::take(&mut index.vacated);
-    if !vacated.is_empty() && context.state.stacks().any(|stack| may_need_position(stack)) {
-        for agent in &vacated {
-            index.allocator.delay_offers(agent, context.now);
+    for (framework, agents) in std::mem::take(&mut index.vacated) {
+        if context.state.stack_of(&framework).is_some_and(|stack| may_need_position(stack)) {
+            for agent in &agents {
+                index.allocator.delay_offers(agent, context.now);
+            }
         }
     }
 }

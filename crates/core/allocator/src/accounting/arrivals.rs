@@ -22,7 +22,8 @@ impl Accounting {
         if let Some(agent_ix) = self.agents.find(agent)
             && !on(Fault::OfferArrivalsAtOnce)
         {
-            self.agents.delayed.insert(agent_ix, arrived_at.saturating_add(ARRIVAL_DELAY));
+            // If a delay could be extended, a service that keeps crashing would keep all new work away.
+            self.agents.delayed.entry(agent_ix).or_insert(arrived_at.saturating_add(ARRIVAL_DELAY));
         }
     }
 

@@ -1,13 +1,13 @@
 //! Selects the claims that a review looks at: the holds to check, and the claims that may get a hold.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use mesarch_types::{DemandKind, HoldPrecedence, Millis, Quantities};
+use mesarch_types::{HoldPrecedence, Millis};
 
 use super::fit::places_of;
 use crate::{
     accounting::Accounting,
-    claims::{Claim, ClaimKey, Claims},
+    claims::{Claim, ClaimKey, Claims, Starts},
     index::ClientIx,
 };
 
@@ -28,36 +28,38 @@ pub(super) struct Applicant {
     next_search: Millis,
 }
 
-/// Finds the claims that one of the smaller `launches` has overtaken. A task that is as large has not won by
-/// its size: its own launch may have moved its client back in the order. Any task can take a fixed port.
-pub(super) fn overtaken(
-    accounting: &Accounting,
-    claims: &Claims,
-    launches: &BTreeMap<ClientIx, Quantities>,
-) -> Vec<ClaimKey> {
+/// Finds the claims that work of a later client has overtaken: a smaller task, or a hold of any size.
+pub(super) fn overtaken(accounting: &Accounting, claims: &Claims, starts: &Starts) -> Vec<ClaimKey> {
     let mut overtaken = Vec::new();
-    if launches.is_empty() {
+    if starts.least_sizes.is_empty() && starts.served_holds.is_empty() {
         return overtaken;
     }
 
     for claim in claims.all().filter(|claim| !claim.is_overtaken) {
-        let total = claim.demand.total();
-        let mut smaller =
-            launches.iter().filter(|(_, size)| !size.contains(&total) || !claim.demand.ports.is_empty());
-        if smaller.any(|(other, _)| comes_before(accounting, claim, *other)) {
+        let precedes = |other: &ClientIx| accounting.compare_clients(claim.key.client, *other).is_lt();
+        if starts.served_holds.iter().any(precedes) || has_lost_to_smaller(accounting, claim, starts) {
             overtaken.push(claim.key.clone());
         }
     }
     overtaken
 }
 
-/// Returns true if a claim is earlier in the order than a client's task. Services come first within a stack.
-fn comes_before(accounting: &Accounting, claim: &Claim, client: ClientIx) -> bool {
-    if client == claim.key.client {
-        claim.key.id.kind == DemandKind::Service
-    } else {
-        accounting.compare_clients(claim.key.client, client).is_le()
-    }
+/// A task that is as large has not won by its size: its own launch may have moved its client back in the
+/// order. Any task can take a fixed port.
+fn has_lost_to_smaller(accounting: &Accounting, claim: &Claim, starts: &Starts) -> bool {
+    let own = claim.key.client;
+    let total = claim.demand.total();
+    let sizes = starts.least_sizes.iter();
+    let mut smaller = sizes.filter(|(_, size)| !size.contains(&total) || !claim.demand.ports.is_empty());
+
+    // A stack can overtake its own slot. Any other framework launches only in offers that meet its demand.
+    smaller.any(|(other, _)| {
+        if *other == own {
+            accounting.clients.is_stack(own)
+        } else {
+            accounting.compare_clients(own, *other).is_le()
+        }
+    })
 }
 
 /// The holds that this review checks. Between the regular reviews, these are the holds of new work on changed

@@ -42,7 +42,7 @@ pub(crate) fn book_others(
 
 /// Books the holds of these claims in order, and updates the ranks.
 pub(crate) fn book_all(accounting: &mut Accounting, claims: &Claims, keys: &[ClaimKey]) -> Vec<HoldBooking> {
-    let bookings = keys.iter().map(|key| book_hold(accounting, claims, &claims[key])).collect();
+    let bookings = keys.iter().map(|key| book_hold(accounting, &claims[key])).collect();
     accounting.refresh_order();
     bookings
 }
@@ -66,7 +66,7 @@ pub(crate) fn unbook_all(accounting: &mut Accounting, bookings: Vec<HoldBooking>
 }
 
 /// Books the hold of a claim. The caller must update the ranks.
-pub(crate) fn book_hold(accounting: &mut Accounting, claims: &Claims, claim: &Claim) -> HoldBooking {
+pub(crate) fn book_hold(accounting: &mut Accounting, claim: &Claim) -> HoldBooking {
     let client = claim.key.client;
     let mut booking = HoldBooking {
         client,
@@ -79,7 +79,7 @@ pub(crate) fn book_hold(accounting: &mut Accounting, claims: &Claims, claim: &Cl
     let mut charged = Quantities::default();
     let mut granted = Quantities::default();
 
-    let may_gather = may_gather(accounting, claims, claim);
+    let may_gather = may_gather(accounting, claim);
     for agent_ix in places_of(accounting, claim).into_iter().take(claim.open_tasks()) {
         let free = accounting.free_for(&claim.role, agent_ix);
         let mut gathered = &take_up_to(&claim.demand.size, &free) + &fixed_ports(&claim.demand, &free);
@@ -121,7 +121,7 @@ pub(crate) fn book_hold(accounting: &mut Accounting, claims: &Claims, claim: &Cl
 /// Returns false for work that the limit of its role would not let start, even if it had the room.
 ///
 /// Such a hold first gathers quota. Any room would stay idle until a task of the role ends.
-fn may_gather(accounting: &Accounting, claims: &Claims, claim: &Claim) -> bool {
+fn may_gather(accounting: &Accounting, claim: &Claim) -> bool {
     let demand = &claim.demand;
     let quota = accounting.clients.get(claim.key.client).quota;
     if demand.kind.is_owed() || quota.is_none() || on(Fault::GatherBeyondLimit) {
@@ -134,33 +134,31 @@ fn may_gather(accounting: &Accounting, claims: &Claims, claim: &Claim) -> bool {
         let free = take_up_to(&demand.size, &accounting.free_for(&claim.role, agent_ix));
         needed = needed.saturating_sub(&free.filter(|resource| !counts(resource)).quantities());
     }
-    needed = needed.saturating_sub(&backfilled_by_team(accounting, claims, claim));
+    needed = needed.saturating_sub(&awaited_from_team(accounting, claim));
 
     let limit = QuotaBounds { headroom: Default::default(), ..accounting.quotas.room(quota) };
     excess(&needed, &limit.target(&accounting.kinds).unwrap_or_default()).is_empty()
 }
 
-/// The part of a hold's room that the backfilling jobs of its team use. They return it with its quota.
+/// The room that a hold lacks, as far as its own team uses that much on its agents. The end of that work
+/// returns both room and quota.
 ///
-/// If they kept the hold from gathering, other teams would take the rest of the room. That would delay the
-/// expected start, and so allow more backfill.
-fn backfilled_by_team(accounting: &Accounting, claims: &Claims, claim: &Claim) -> Quantities {
-    let backfills = |client: ClientIx| {
-        claims.of(client).any(|other| other.team() == claim.team() && other.demand.duration.is_some())
-    };
+/// The team's backfill would otherwise keep the hold from gathering. Other teams would take the rest of the
+/// room, which delays the expected start, and so allows more backfill.
+fn awaited_from_team(accounting: &Accounting, claim: &Claim) -> Quantities {
+    let is_of_team = |client: ClientIx| accounting.clients.get(client).role.top_level() == claim.team();
 
-    let mut backfilled = Quantities::default();
+    let mut awaited = Quantities::default();
     for places in places_of(accounting, claim).chunk_by(AgentIx::eq) {
         let wanted =
             places.iter().fold(Quantities::default(), |sum, _| sum.saturating_add(&claim.demand.size));
         let lacking = wanted.saturating_sub(&accounting.free_for(&claim.role, places[0]).quantities());
 
         let holders = accounting.agents.slots[places[0]].holders.iter();
-        let jobs = holders.filter(|holder| holder.client != claim.key.client && backfills(holder.client));
-        let used = Resources::sum(jobs.map(|holder| &holder.held)).quantities();
-        backfilled = backfilled.saturating_add(&Quantities::min(&lacking, &used));
+        let of_team = holders.filter(|holder| is_of_team(holder.client)).map(|holder| &holder.held);
+        awaited = awaited.saturating_add(&Quantities::min(&lacking, &Resources::sum(of_team).quantities()));
     }
-    backfilled
+    awaited
 }
 
 /// The part of `free` that a hold can gather without the headroom for the guarantees of other roles. The hold

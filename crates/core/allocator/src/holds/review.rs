@@ -26,8 +26,8 @@ pub(crate) fn review(accounting: &mut Accounting, claims: &mut Claims, workload:
     accounting.refresh_order();
     let is_regular = claims.begin_review(accounting.now);
     if is_regular {
-        let launches = claims.take_launches();
-        for key in overtaken(accounting, claims, &launches) {
+        let starts = claims.take_starts();
+        for key in overtaken(accounting, claims, &starts) {
             claims.mark_overtaken(&key);
         }
         claims.record_long_waits(HOLD_AFTER, accounting.now);

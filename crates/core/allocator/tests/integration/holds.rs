@@ -153,10 +153,11 @@ fn a_framework_that_waits_for_its_turn_gets_no_hold() {
 
 /// A minimum offer may include an executor, so a framework's tasks may be smaller than its demand.
 #[test]
-fn only_a_service_is_overtaken_by_its_own_framework() {
-    for (kind, places) in [(DemandKind::Job, ""), (DemandKind::Service, "young")] {
+fn only_a_stack_is_overtaken_by_its_own_tasks() {
+    for (is_stack, places) in [(false, ""), (true, "young")] {
         let mut cluster = Cluster::full();
-        cluster.declare("mixed", "eng", Demand { kind, ..job("cpus:4") });
+        cluster.declare("mixed", "eng", job("cpus:4"));
+        cluster.world.update_framework("mixed", |view| view.is_built_in = is_stack);
         cluster.world.allocator.note_task_size(&"mixed".into(), &"eng".into(), &r("cpus:1"));
         cluster.pass(10);
         assert_eq!(cluster.places("mixed"), places);
@@ -479,6 +480,8 @@ fn an_agent_that_has_arrived_is_offered_only_to_owed_slots_for_two_seconds() {
     cluster.world.expect(&[("web", "eng", "new", "cpus:1")]);
     assert_eq!(cluster.reasons("stream", "new"), [Reason::JustArrived]);
 
+    // A second call does not extend the delay.
+    cluster.world.allocator.delay_offers(&"new".into(), cluster.world.now);
     cluster.world.suppress("web");
     cluster.pass(1);
     cluster.world.expect(&[("stream", "batch", "new", "cpus:3")]);

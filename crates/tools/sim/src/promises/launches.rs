@@ -219,9 +219,11 @@ fn suspect_offers(snapshot: &Snapshot<'_>, new: &[OfferItem]) -> Vec<(OfferId, (
     let mut suspects = Vec::new();
     for slot in waiting_slots(snapshot) {
         let holds = snapshot.holds_of_others(&slot.stack.framework);
-        // A new slot claims no agent on which a service has its port. It must first learn of that instance's end.
-        let awaits_port = matches!(slot.wait(), Some(WaitReason::LimitPerAgent | WaitReason::Ports));
-        if !has_quota(snapshot, slot, new) || (awaits_port && !slot.is_owed) {
+        // A slot claims no agent on which a service has its port. It must first learn of that instance's end,
+        // and only an owed slot gets the time for that, from the instances of its own stack.
+        let awaits_port = slot.wait() == Some(WaitReason::Ports)
+            || (slot.wait() == Some(WaitReason::LimitPerAgent) && !slot.is_owed);
+        if !has_quota(snapshot, slot, new) || awaits_port {
             continue;
         }
         // The search for shared data on a new agent can outlast the 2 s if it must wait for another agent.

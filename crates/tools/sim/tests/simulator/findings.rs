@@ -23,6 +23,7 @@ findings! {
     backfill_keeps_hold_from_gathering,
     blocked_new_service_is_not_named,
     blocked_slot_keeps_room_from_sibling,
+    crashes_keep_agent_from_new_work,
     drain_sticks_at_limit,
     gang_loses_rescinded_offer,
     growing_slot_blocks_owed_one,

@@ -83,9 +83,7 @@ fn describe(reason: &Reason) -> (u8, Effect, &'static str, String) {
             "Agents are not on the whitelist",
             "The command “mesarch whitelist” changes the list.",
         ),
-        Reason::JustArrived => {
-            fixed(2, Blocks, "Agents have just arrived", "Waiting services get them first.")
-        }
+        Reason::JustArrived => fixed(2, Blocks, "Agents have new room", "Waiting services get it first."),
         Reason::NothingFree | Reason::Holds { .. } => {
             fixed(3, Blocks, "All resources are in use or offered", "Add agents, or wait until tasks end.")
         }
