@@ -45,7 +45,7 @@ pub(super) fn check(snapshot: &Snapshot<'_>, deadlines: &mut Deadlines) {
     }
 }
 
-/// Returns true if a slot has instances, all of them serve on agents that work, and the masters can know that.
+/// Returns true if a slot has instances, all of them serve on agents that work, and the masters can know it.
 fn is_healthy(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>) -> bool {
     let serves = |task: &&Task| {
         snapshot.agent(&task.agent).is_some_and(|agent| agent.serves(&task.spec.id))
