@@ -104,7 +104,8 @@ impl Allocator {
         self.accounting.take_arrivals()
     }
 
-    /// Offers an agent only to owed slots until 2 s after its arrival. A running delay is not extended.
+    /// Offers an agent only to owed slots until 2 s after it has arrived or got room. A running delay is not
+    /// extended.
     pub fn delay_offers(&mut self, agent: &AgentId, arrived_at: Millis) {
         self.accounting.delay_offers(agent, arrived_at);
     }

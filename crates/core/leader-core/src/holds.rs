@@ -40,8 +40,8 @@ pub(crate) fn delay_arrivals(context: &StepContext<'_>, allocator: &mut Allocato
 
 /// Keeps the agents on which a stack has freed room for its owed slots that wait. Call it before each plan.
 ///
-/// A slot claims no agent on which another instance has its port or its position. Its stack adds the agent to
-/// the claim after the end of that instance, but the next plan would come first.
+/// A slot claims no agent on which other instances have its fixed port or fill its limit per agent. Its stack
+/// adds the agent to the claim after the end of such an instance, but the next plan would come first.
 pub(crate) fn delay_vacated(context: &StepContext<'_>, index: &mut AllocatorIndex) {
     for (framework, agents) in std::mem::take(&mut index.vacated) {
         if context.state.stack_of(&framework).is_some_and(|stack| may_need_position(stack)) {
@@ -75,7 +75,7 @@ fn may_need_new_agent(stack: &Stack) -> bool {
     })
 }
 
-/// Returns true if a stack has an owed slot that is empty, and that another instance can keep from an agent.
+/// Returns true if a stack has an empty owed slot with a fixed port or a limit per agent.
 fn may_need_position(stack: &Stack) -> bool {
     stack.pause.is_none()
         && stack.services.iter().any(|(name, service)| {

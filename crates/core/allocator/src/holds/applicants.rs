@@ -44,6 +44,8 @@ pub(super) fn overtaken(accounting: &Accounting, claims: &Claims, starts: &Start
     overtaken
 }
 
+/// Returns true if a later client has launched a task that is smaller than the claim.
+///
 /// A task that is as large has not won by its size: its own launch may have moved its client back in the
 /// order. Any task can take a fixed port.
 fn has_lost_to_smaller(accounting: &Accounting, claim: &Claim, starts: &Starts) -> bool {
