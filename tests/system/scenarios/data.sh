@@ -298,6 +298,8 @@ case_a_database_in_a_host_path_keeps_its_rows() {
   has_first_row
 
   : A new VOLUME above the mount waits until the file lists it. The update rolls back.
+  # Only a completed revision is a fallback, and the database answers before its rollout is complete.
+  deploy 17
   engine 1 commit --change 'VOLUME /var/lib/postgresql' "$(engine 1 create postgres:17)" postgres:18
   fails_with 'new VOLUME at /var/lib/postgresql,.* .- /var/lib/postgresql. to' deploy 18
   has_first_row
