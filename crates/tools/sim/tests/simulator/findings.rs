@@ -25,6 +25,7 @@ findings! {
     blocked_slot_keeps_room_from_sibling,
     crashes_keep_agent_from_new_work,
     drain_sticks_at_limit,
+    failed_update_multiplies_quota,
     gang_loses_rescinded_offer,
     growing_slot_blocks_owed_one,
     guarantee_lets_stream_pass_hold,
