@@ -274,25 +274,29 @@ fn competition(
     book_in_quota(accounting, &offers, -1);
     let frees_headroom = accounting.quotas.has_more_spare_than(&spare);
 
-    // Keep the clients that would gain resources or quota, unless they have declined the resources.
+    // Keep the clients that would gain resources or quota. One that has declined this agent may need the
+    // quota for another.
     let next_tick = accounting.config.tick(accounting.round.saturating_add(1));
     let eligibility = accounting.eligibility(agent_ix, accounting.now);
     let is_offerable = accounting.is_offerable(agent_ix);
     competitors.retain_mut(|competitor| {
-        let until = match eligibility.in_any_stage(competitor.client, &free_resources) {
-            Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => until,
-            Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => next_tick,
+        match eligibility.in_any_stage(competitor.client, &free_resources) {
+            Err(Ineligible { refusal: Refusal::Refused { until }, .. }) => {
+                filtered_until = filtered_until.min(until);
+            }
+            Err(Ineligible { refusal: Refusal::JustDeclined, .. }) => {
+                filtered_until = filtered_until.min(next_tick);
+            }
             result => {
                 let has_slot = claims
                     .of(competitor.client)
                     .any(|claim| slot_could_start(accounting, claim, agent_ix, &free_resources.resources));
                 competitor.can_use_agent = is_offerable && (result.is_ok() || has_slot);
-                competitor.lacks_headroom &= frees_headroom;
-                return competitor.can_use_agent || competitor.lacks_quota;
             }
-        };
-        filtered_until = filtered_until.min(until);
-        false
+        }
+
+        competitor.lacks_headroom &= frees_headroom;
+        competitor.can_use_agent || competitor.lacks_quota
     });
 
     // The offers are still outstanding, so they take their quota again.

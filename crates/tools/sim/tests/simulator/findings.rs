@@ -24,6 +24,7 @@ findings! {
     blocked_new_service_is_not_named,
     blocked_slot_keeps_room_from_sibling,
     crashes_keep_agent_from_new_work,
+    declined_agent_keeps_headroom,
     drain_sticks_at_limit,
     failed_update_multiplies_quota,
     gang_loses_rescinded_offer,
