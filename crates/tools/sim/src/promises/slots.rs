@@ -162,9 +162,10 @@ fn check_start(snapshot: &Snapshot<'_>, slot: &SlotFacts<'_>, deadlines: &mut De
         let has_quota = snapshot.limit(team).is_some()
             || snapshot.state.quotas().any(|quota| !quota.guarantees().get("cpus").is_zero());
         let plain = if has_quota { SLOT_WITH_QUOTA_STARTS_AT_ONCE } else { SLOT_STARTS };
-        // Another slot of the stack may have had the same room.
+        // Another slot of the stack may have had the same room, and an agent that arrives has its own delay.
         let newest_launch = snapshot.world.promises.launches.newest_index(&slot.stack.framework);
-        deadlines.expect(obstacle.unwrap_or(plain), START_SECONDS, slot.name, newest_launch);
+        let open_agents = snapshot.open_agents().count();
+        deadlines.expect(obstacle.unwrap_or(plain), START_SECONDS, slot.name, (newest_launch, open_agents));
     }
 }
 
