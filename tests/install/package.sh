@@ -8,6 +8,9 @@ source "$(dirname "$0")/functions.sh"
 root=$(realpath "$1")
 dist=$(realpath "$2")
 lintian --fail-on error "$dist"/*.deb
+# A single function of a new dependency can raise the version of glibc that the programs need.
+glibc=$(grep --only-matching --perl-regexp 'with glibc \K[0-9.]+' "$repository/ops/docs/how-to/install.md")
+dpkg-deb --field "$dist"/mesarch_*.deb Depends | grep --fixed-strings "libc6 (>= $glibc)"
 work=$(mktemp --directory)
 trap 'rm -rf "$work"' EXIT
 cd "$work"

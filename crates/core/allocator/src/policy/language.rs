@@ -11,13 +11,15 @@
 use std::{
     cell::Cell,
     collections::BTreeSet,
+    fmt::Display,
+    str::FromStr,
     sync::{Arc, LazyLock},
 };
 
 use mesarch_types::{AgentView, FrameworkLabels, Scalar};
 use rhai::{
     Dynamic, Engine, EvalAltResult, ImmutableString,
-    packages::{ArithmeticPackage, BasicMathPackage, LogicPackage, Package},
+    packages::{ArithmeticPackage, LogicPackage, Package},
 };
 use smallvec::SmallVec;
 
@@ -172,7 +174,7 @@ fn engine() -> Engine {
     // The rest of Rhai's standard library is left out. It has `sleep`, for example.
     ArithmeticPackage::new().register_into_engine(&mut engine);
     LogicPackage::new().register_into_engine(&mut engine);
-    BasicMathPackage::new().register_into_engine(&mut engine);
+    register_numbers(&mut engine);
     engine
         .register_fn("contains", |text: &str, part: &str| text.contains(part))
         .register_fn("starts_with", |text: &str, start: &str| text.starts_with(start))
@@ -180,6 +182,27 @@ fn engine() -> Engine {
 
     register_interface(&mut engine);
     engine
+}
+
+/// Rhai's package of mathematics has `hypot`, with which the program would need glibc 2.35.
+fn register_numbers(engine: &mut Engine) {
+    engine
+        .register_fn("to_int", |number: i64| number)
+        .register_fn("to_int", |number: f64| number as i64)
+        .register_fn("to_float", |number: i64| number as f64)
+        .register_fn("to_float", |number: f64| number)
+        .register_fn("floor", f64::floor)
+        .register_fn("ceiling", f64::ceil)
+        .register_fn("round", f64::round)
+        .register_fn("sqrt", f64::sqrt)
+        .register_fn("exp", f64::exp)
+        .register_fn("ln", f64::ln)
+        .register_fn("parse_int", parse::<i64>)
+        .register_fn("parse_float", parse::<f64>);
+}
+
+fn parse<Number: FromStr<Err: Display>>(text: ImmutableString) -> Outcome<Number> {
+    text.trim().parse().map_err(|error| format!("cannot parse the number {text:?}: {error}").into())
 }
 
 fn register_interface(engine: &mut Engine) {

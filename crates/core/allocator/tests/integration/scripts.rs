@@ -139,6 +139,7 @@ fn a_script_has_the_functions_that_the_reference_lists() {
     for condition in [
         "min(1, 2) == 1 && max(1.0, 2.0) == 2.0 && abs(-1) == 1 && to_int(1.5) == 1 && to_float(1) == 1.0",
         "floor(1.5) == 1.0 && round(1.6) == 2.0 && sqrt(4.0) == 2.0 && ln(1.0) == 0.0",
+        "ceiling(1.5) == 2.0 && exp(0.0) == 1.0 && to_int(1) == 1 && to_float(0.5) == 0.5",
         r#"parse_int("7") == 7 && parse_float("0.5") == 0.5"#,
         r#""ab".starts_with("a") && "ab".ends_with("b") && "ab".contains("b") && "a" in "ab""#,
     ] {
