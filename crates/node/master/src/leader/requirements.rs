@@ -35,7 +35,10 @@ impl Requirements {
 
 /// Not all masters support a command yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("this needs feature level {needed}, and the cluster has {level}; upgrade all masters first")]
+#[error(
+    "this needs feature level {needed}, and the cluster has {level}; the level rises when all masters are \
+     upgraded, and none has the setting `feature-level-max`"
+)]
 pub(crate) struct LevelTooLow {
     needed: u32,
     level: u32,
@@ -148,6 +151,6 @@ mod tests {
         let needs = Requirements { level: 9, reserve: ReserveUse::All };
         assert_eq!(needs.check(|| 9), Ok(()));
         let error = needs.check(|| 8).unwrap_err().to_string();
-        assert_eq!(error, "this needs feature level 9, and the cluster has 8; upgrade all masters first");
+        assert!(error.starts_with("this needs feature level 9, and the cluster has 8;"), "{error}");
     }
 }
