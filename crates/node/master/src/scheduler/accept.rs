@@ -21,7 +21,7 @@ use crate::{
     scheduler::{
         agent_resource_limits::ResourcesSize,
         operation_validation::{self, RequesterInfo},
-        task_validation::{Context, TaskSecurity, can_limit, group, invalid, validate_launch},
+        task_validation::{Context, TaskSecurity, can_limit, group, invalid, level_1, validate_launch},
     },
 };
 
@@ -89,6 +89,7 @@ impl CallContext<'_> {
             }
         }
 
+        let old_host = level_1::first_old_host(agent);
         let agent = agent.map(|agent| (agent.id.clone(), can_limit(agent)));
         let security = TaskSecurity {
             permissions: self.caller.permissions.clone(),
@@ -102,7 +103,7 @@ impl CallContext<'_> {
         let is_memory_limited = state
             .quota(&role.top_level().into())
             .is_some_and(|quota| quota.limits().get_exact("mem").is_some());
-        Context { framework, role, agent, executors, shares_cgroups, is_memory_limited, security }
+        Context { framework, role, agent, old_host, executors, shares_cgroups, is_memory_limited, security }
     }
 
     /// Collects the data for validating all operations that are not launches.

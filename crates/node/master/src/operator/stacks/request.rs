@@ -35,7 +35,7 @@ use super::{inputs, level_1, run::run_request, tags::ResolvedTags};
 use crate::{
     leader::volume_requests::VOLUME_ID_BYTES_MAX,
     operator::{ApiError, validation::invalid},
-    scheduler::task_validation::{Context, TaskSecurity, validate_template},
+    scheduler::task_validation::{Context, TaskSecurity, level_1::first_old_host, validate_template},
     security::{
         KeyRing,
         authorization::{Forbidden, check_task, error_lines},
@@ -108,6 +108,7 @@ impl Translator {
         let stack = self.state().stack(&name).map(|stack| &**stack);
         let definition = if let Some(Change::Deploy(definition)) = &change { Some(definition) } else { None };
         let owner = self.owner(&name, stack, definition)?;
+        let mut warnings = level_1::warnings(self.state(), definition);
 
         // The hash covers our own encoding, because a client may order the fields differently each time.
         let mut encoded = Vec::<u8>::new();
@@ -191,7 +192,7 @@ impl Translator {
             command.allow.extend(names.filter(|name| allow.contains(name)));
         }
 
-        let warnings = self.warnings(&command, &owner, &missing);
+        warnings.extend(self.warnings(&command, &owner, &missing));
         Ok(Prepared::Command { command: Box::new(command), missing, warnings })
     }
 
@@ -661,6 +662,7 @@ impl Translator {
             framework: owner.framework.clone(),
             role: owner.role.clone(),
             agent: None,
+            old_host: first_old_host(self.state().agents()),
             executors: BTreeMap::new(),
             shares_cgroups: BTreeMap::new(),
             is_memory_limited: is_memory_limited(self.state(), &owner.role),

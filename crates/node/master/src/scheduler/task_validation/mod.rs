@@ -7,6 +7,7 @@
 mod check;
 mod container;
 pub(crate) mod group;
+pub(crate) mod level_1;
 mod resources;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -44,6 +45,8 @@ pub(crate) struct Context {
     /// The agent of the offers, and whether it supports resource limits. `None` if the offers are not
     /// outstanding; `apply` then rejects them.
     pub(crate) agent: Option<(AgentId, bool)>,
+    /// The host of an agent of version 0.1 that could get the task.
+    pub(crate) old_host: Option<Arc<str>>,
     /// Stored descriptions of the launched tasks' executors that already exist on the agent.
     pub(crate) executors: BTreeMap<ExecutorId, Bytes>,
     /// Executors of the launched groups that already have tasks on the agent. The value is true if these
@@ -74,6 +77,7 @@ impl Context {
             framework: framework.into(),
             role: role.into(),
             agent: None,
+            old_host: None,
             executors: BTreeMap::new(),
             shares_cgroups: BTreeMap::new(),
             is_memory_limited: false,
@@ -207,6 +211,7 @@ fn validate_description(info: &v1::TaskInfo, context: &Context) -> Rule {
 
     validate_agent(info, context)?;
     validate_labels(info)?;
+    level_1::validate(info, context.old_host.as_deref())?;
     validate_kill_policy(info.kill_policy.as_ref())?;
     if info.max_completion_time.is_some_and(|time| time.nanoseconds < 0) {
         return Err("Task's 'max_completion_time' must be non-negative".to_owned());

@@ -17,7 +17,7 @@ use mesarch_state::{
     model::stack::Stack,
 };
 use mesarch_types::{
-    AgentId, ClusterId, Quantities, Quota, TaskState,
+    AgentId, ClusterId, OUTPUT_LABEL, Quantities, Quota, TaskState, WORKDIR_LABEL,
     acl::{Acls, Entity, Permissions, Rule},
     data::{DataUse, VolumeId},
     team::{ReadAccess, Rights},
@@ -1258,4 +1258,28 @@ fn a_limit_becomes_a_reservation_only_under_a_quota_for_memory() {
         let resources = &stack.spec("web", stack.revision()).unwrap().template.resources;
         assert_eq!(resources.get("mem").to_f64(), reserved);
     }
+}
+
+#[test]
+fn an_agent_of_version_0_1_prevents_a_working_directory_and_an_output_file() {
+    for key in [WORKDIR_LABEL, OUTPUT_LABEL] {
+        let change = deploy("shop", json!({"labels": {"labels": [{"key": key, "value": "/srv"}]}}));
+        Cluster::new().expect(&Permissions::all(), "app", change, "the agent on node runs version 0.1");
+    }
+}
+
+#[test]
+fn a_deploy_warns_if_level_1_drops_the_sharing_of_data() {
+    let mut definition = definition("shop", json!({}));
+    definition.services[0].replicas_share_data = true;
+    let warnings = |cluster: &Cluster| {
+        let prepared = cluster.prepare(&Permissions::all(), "app", Change::Deploy(definition.clone()), &[]);
+        let Ok(Prepared::Command { warnings, .. }) = prepared else { panic!("no command") };
+        warnings.concat()
+    };
+
+    let mut cluster = Cluster::new();
+    assert!(warnings(&cluster).starts_with("web: `replicas_share_data` is not stored"));
+    cluster.0.apply(Command::SetLevel(SetLevel { level: LEVEL_2 }));
+    assert_eq!(warnings(&cluster), "");
 }
