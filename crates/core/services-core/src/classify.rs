@@ -174,18 +174,9 @@ fn need_of_defect<'a>(view: &ServiceView<'a>, target: Target<'a>, old: Retiremen
         Need::Replace(old)
     } else if awaits_return(view, target) {
         Need::Wait(WaitReason::Unreachable)
-    } else if has_place_of_failed_update(target.slot, old) {
-        fit_place(view, target.slot, old.member)
     } else {
         start(view, target, Some(old.reason))
     }
-}
-
-/// Returns true if an outdated instance has outlived a successor on another agent. Quota does not count the
-/// place there, so the next successor must not start in it.
-fn has_place_of_failed_update(slot: &Slot, old: Retirement<'_>) -> bool {
-    old.reason == StopReason::Outdated
-        && slot.place.as_ref().is_some_and(|place| place.agent != old.member.instance.agent)
 }
 
 /// Returns true if an outdated instance may be converting its data. It must not end for a successor whose

@@ -23,7 +23,7 @@ use crate::{
         resources::{could_fit, free_quota, free_resources, is_large_enough, lacking_port},
     },
     context::{Context, Inputs, ServiceView, Target},
-    data, gang, queue, replacement,
+    data, gang, level_1, queue, replacement,
     unknown::{self, Conflict},
 };
 
@@ -118,7 +118,9 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::GangTooLarge | WaitReason::Resources | WaitReason::Quota if target.spec.is_gang() => {
             agents().and_then(|agents| gang_size(view, target, reason, agents))
         }
-        WaitReason::Constraints => absent_match(view, target).or_else(|| constraints(view, target)),
+        WaitReason::Constraints => level_1::explain_old_agent(view, target)
+            .or_else(|| absent_match(view, target))
+            .or_else(|| constraints(view, target)),
         WaitReason::Unreachable => unheard_agent(view, target)
             .or_else(|| absent_data(view, target))
             .or_else(|| unreachable_writer(view, target))

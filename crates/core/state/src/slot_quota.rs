@@ -1,9 +1,9 @@
 //! The quota that the slots of services own.
 //!
-//! A slot is *owed* from its first place until it is removed or complete. Its team's limit counts it at its
-//! granted size, whether it has no instance, one or two. No loss and no drain can therefore hand its quota to
-//! other work. Only an update is charged for a second instance, and it keeps its highest charge until it
-//! ends.
+//! A slot is *owed* from its first place until it is removed or complete. Its team's limit counts it at least
+//! at its granted size, and ignores what it holds on silent or draining agents. No loss and no drain can
+//! therefore hand its quota to other work. An update is charged for its second instance, and keeps its
+//! highest charge until it ends.
 //!
 //! The ledgers count what is held. This module derives the difference for each stack whose team has a quota.
 
@@ -29,7 +29,7 @@ use crate::{
 pub struct QuotaAdjustment {
     /// The amounts that the slots own, and do not hold on any agent where they can stay.
     pub kept: Quantities,
-    /// The amounts that they hold on silent or draining agents, or beyond their charge.
+    /// The amounts that they hold on silent or draining agents.
     pub uncounted: Quantities,
 }
 
@@ -38,6 +38,14 @@ pub struct QuotaAdjustment {
 pub(crate) struct Adjustments {
     by_stack: OrdMap<Arc<str>, (Role, QuotaAdjustment)>,
     by_team: OrdMap<Role, QuotaAdjustment>,
+}
+
+/// The resources of a slot's tasks and of its vacancy.
+#[derive(Default)]
+struct Held {
+    staying: Quantities,
+    /// The part on silent or draining agents.
+    leaving: Quantities,
 }
 
 type InstancesBySlot<'a> = BTreeMap<SlotId, Vec<(&'a TaskId, &'a Instance)>>;
@@ -144,7 +152,15 @@ impl State {
         self.allocation_settings.quotas.contains_key(stack.role.top_level())
     }
 
-    /// Lets the active rollouts of a stack keep their present charge.
+    fn is_above_limit(&self, team: &str) -> bool {
+        let Some((quota, consumed)) = self.quota(&Role::from(team)).zip(self.consumed(team)) else {
+            return false;
+        };
+        quota.limits().iter().any(|(name, limit)| consumed.get(name) > limit)
+    }
+
+    /// Lets the active rollouts of a stack keep their present charge. An excess over the limit must end with
+    /// its instances, so it is not kept.
     pub(crate) fn record_peak_charges(&self, stack: &mut Stack) {
         if !self.has_quota(stack) {
             return;
@@ -155,9 +171,11 @@ impl State {
             .filter(|(name, _)| self.has_owed_slots(stack, name))
             .map(|(name, _)| (name.clone(), stack.charge_of_slots(name)))
             .collect();
+        let team = stack.role.top_level().to_owned();
         for (name, charge) in charges {
             if let Some(service) = stack.services.get_mut(&name)
                 && !service.rollout.peak_charge.contains(&charge)
+                && !self.is_above_limit(&team)
             {
                 let rollout = &mut Arc::make_mut(service).rollout;
                 rollout.peak_charge = Quantities::max(&rollout.peak_charge, &charge);
@@ -173,13 +191,15 @@ impl State {
 
         let mut adjustment = QuotaAdjustment::default();
         for (name, service) in stack.services.iter().filter(|(name, _)| self.has_owed_slots(stack, name)) {
-            adjustment.add(&stack.spare_quota(name), &Quantities::default());
+            adjustment.add(&self.spare_quota(stack, name), &Quantities::default());
 
             let by_slot = instances_by_slot(service);
             for (id, slot) in service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
                 let instances = by_slot.get(id).map_or(&[][..], Vec::as_slice);
                 if !self.is_settled(slot, instances) {
-                    self.adjust_for_slot(stack, (name, *id, slot), instances, &mut adjustment);
+                    let held = self.held_by_slot(stack, (name, *id), instances);
+                    let charge = stack.slot_charge(name, slot, running_revisions(instances));
+                    adjustment.add(&charge.saturating_sub(&held.staying), &held.leaving);
                 }
             }
         }
@@ -200,36 +220,51 @@ impl State {
         self.agent(agent).is_some_and(|agent| agent.silence.is_none() && agent.administration.drain.is_none())
     }
 
-    fn adjust_for_slot(
+    fn held_by_slot(
         &self,
         stack: &Stack,
-        (service, id, slot): (&str, SlotId, &Slot),
+        (service, id): (&str, SlotId),
         instances: &[(&TaskId, &Instance)],
-        adjustment: &mut QuotaAdjustment,
-    ) {
+    ) -> Held {
         let tasks = instances.iter().filter_map(|(task, _)| self.task(&stack.framework, task));
         let of_tasks =
             tasks.filter(|task| !task.state.is_terminal()).map(|task| (&task.agent, &task.spec.resources));
         let vacancy = self.vacancies.get(&(stack.name.clone(), service.to_owned(), id));
 
-        let mut staying = Quantities::default();
+        let mut held = Held::default();
         for (agent, resources) in of_tasks.chain(vacancy.map(|vacancy| (&vacancy.agent, &vacancy.resources)))
         {
-            if self.may_stay_on(agent) {
-                staying = staying.saturating_add(&resources.quantities());
-            } else {
-                adjustment.add(&Quantities::default(), &resources.quantities());
-            }
+            let sum = if self.may_stay_on(agent) { &mut held.staying } else { &mut held.leaving };
+            *sum = sum.saturating_add(&resources.quantities());
+        }
+        held
+    }
+
+    /// The quota that the rollout of a service owns, and that the service does not use at present.
+    pub fn spare_quota(&self, stack: &Stack, name: &str) -> Quantities {
+        let service = stack.services.get(name).filter(|service| !service.rollout.peak_charge.is_empty());
+        let Some(service) = service else { return Quantities::default() };
+        let mut by_slot = instances_by_slot(service);
+
+        let mut spare = service.rollout.peak_charge.clone();
+        for (id, slot) in service.slots.iter().filter(|(_, slot)| slot.is_owed()) {
+            let instances = by_slot.remove(id).unwrap_or_default();
+            let held = self.held_by_slot(stack, (name, *id), &instances);
+            let charge = stack.slot_charge(name, slot, running_revisions(&instances));
+            spare = spare.saturating_sub(&Quantities::max(&charge, &held.staying));
         }
 
-        let charge = stack.slot_charge(service, slot, running_revisions(instances));
-        adjustment.add(&charge.saturating_sub(&staying), &staying.saturating_sub(&charge));
+        // The remaining instances have outlived their slots.
+        for (id, instances) in by_slot {
+            spare = spare.saturating_sub(&self.held_by_slot(stack, (name, id), &instances).staying);
+        }
+        spare
     }
 }
 
 impl Stack {
-    /// The charge of an owed slot while it runs instances of these revisions. Instances with equal templates
-    /// count once.
+    /// The quota that an owed slot owns while it runs instances of these revisions. Instances with equal
+    /// templates count once.
     pub fn slot_charge(
         &self,
         service: &str,
@@ -246,20 +281,12 @@ impl Stack {
         Quantities::max(&slot.granted(), &in_use)
     }
 
-    /// The quota that the rollout of a service owns beyond the present charge of its slots.
-    pub fn spare_quota(&self, service: &str) -> Quantities {
-        match self.services.get(service).map(|service| &service.rollout.peak_charge) {
-            Some(peak) if !peak.is_empty() => peak.saturating_sub(&self.charge_of_slots(service)),
-            _ => Quantities::default(),
-        }
-    }
-
     fn charge_of_slots(&self, name: &str) -> Quantities {
         let Some(service) = self.services.get(name) else { return Quantities::default() };
         let by_slot = instances_by_slot(service);
 
         let mut sum = Quantities::default();
-        for (id, slot) in service.slots.iter().filter(|(_, slot)| !slot.is_complete) {
+        for (id, slot) in service.slots.iter().filter(|(_, slot)| slot.is_owed()) {
             let instances = by_slot.get(id).map_or(&[][..], Vec::as_slice);
             sum = sum.saturating_add(&self.slot_charge(name, slot, running_revisions(instances)));
         }

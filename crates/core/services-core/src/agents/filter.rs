@@ -21,7 +21,7 @@ use mesarch_types::{
 use crate::{
     agents::{conditions, resources::could_fit},
     context::{Member, ServiceView, Target},
-    data,
+    data, level_1,
     replacement::is_in_restart_delay,
 };
 
@@ -212,6 +212,7 @@ fn without_obstacles<'a>(
     for &(condition, reason) in conditions::obstacles(&spec.template) {
         agents = narrow(agents, reason, |agent| !conditions::of_agent(view, &agent.id).contains(condition))?;
     }
+    let agents = level_1::without_old_agents(agents, spec)?;
     narrow(agents, WaitReason::NoUserNamespace, |agent| {
         !conditions::lacks_user_namespace(view, &agent.id, &spec.template)
     })

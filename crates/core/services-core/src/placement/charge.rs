@@ -43,7 +43,12 @@ impl Charge {
         let revision = |member: Member<'_>| member.instance.revision;
         let before = stack.slot_charge(view.name, target.slot, running().map(revision));
         let with_successor = running().filter(stays).map(revision).chain([target.revision]);
-        let growth = stack.slot_charge(view.name, target.slot, with_successor).saturating_sub(&before);
+        // The instance of a removed slot with the same number may still run, and keeps its quota.
+        let growth = if target.slot.is_owed() {
+            stack.slot_charge(view.name, target.slot, with_successor).saturating_sub(&before)
+        } else {
+            target.spec.template.resources.clone()
+        };
 
         // An update is the user's choice, so it must not take the room of others like a repair.
         let reason = request.defect.or(request.predecessor.map(|old| old.reason));

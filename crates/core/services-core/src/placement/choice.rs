@@ -80,7 +80,7 @@ impl<'a> Chosen<'a> {
         Self {
             count: 0,
             spread: Spread::without(view, &requests.iter().map(|request| request.target.id).collect()),
-            spare_quota: view.context.stack.spare_quota(view.name),
+            spare_quota: view.context.state.spare_quota(view.context.stack, view.name),
             added: BTreeMap::new(),
             eligible: BTreeMap::new(),
             blocked: BTreeMap::new(),

@@ -5,7 +5,7 @@ use mesarch_services_core::{plan, reserve_memory_limit};
 use mesarch_state::{
     Command, Outcome,
     command::{MarkAgentGone, ReactivateAgent, RecordUpdates, SetQuota, StackChange, StatusUpdate},
-    model::stack::{Location, SlotId},
+    model::stack::{Location, SlotId, WaitReason},
 };
 use mesarch_types::{Quantities, Quota, Reason, Scalar, Source, TaskState, UpdateUuid};
 use prost::Message;
@@ -80,7 +80,7 @@ fn rule_4_instances_do_not_count_on_the_same_quota() {
 }
 
 #[test]
-fn rule_11_a_slot_counts_once_with_no_instance_one_or_two() {
+fn rule_11_a_slot_keeps_its_quota_through_the_loss_and_the_return_of_its_agent() {
     let cpus = |cluster: &Cluster| cluster.state().consumed(SHOP).unwrap().get("cpus").to_f64();
     let mut cluster = with_quota(2, "cpus:4");
     cluster.deploy(&[stopping_first("web", 1, 3.0, 0)]).run(60);
@@ -96,9 +96,68 @@ fn rule_11_a_slot_counts_once_with_no_instance_one_or_two() {
     assert_eq!(cpus(&lost), 3.0);
 
     cluster.attach(&agent, cluster.inventory(&agent));
-    assert_eq!(cpus(&cluster), 3.0);
+    assert_eq!(cpus(&cluster), 6.0, "both instances run");
     assert_eq!(cluster.run(60).len(), 1, "the surplus is retired");
     assert_eq!(cpus(&cluster), 3.0);
+}
+
+/// A service whose instances take five minutes to stop.
+fn stopping_slowly(replicas: u32) -> pb::Service {
+    let update =
+        Some(pb::Update { stop_first: Some(false), parallelism: Some(replicas), ..Default::default() });
+    pb::Service { update, shutdown_delay_ms: Some(300_000), ..service("web", "v1", replicas) }
+}
+
+#[test]
+fn a_new_slot_does_not_get_the_quota_of_an_instance_that_is_stopping() {
+    let mut cluster = with_quota(3, "cpus:4");
+    cluster.deploy(&[stopping_slowly(3)]).run(60);
+    cluster.change(StackChange::Scale("web".into(), 0)).run(5);
+
+    cluster.change(StackChange::Scale("web".into(), 3)).run(60);
+    assert_eq!(cluster.tasks("web").len(), 4);
+    assert_eq!(cluster.state().consumed(SHOP).unwrap().get("cpus").to_f64(), 4.0);
+
+    cluster.run(300);
+    assert_eq!((cluster.tasks("web").len(), cluster.waits("web")), (3, Vec::new()));
+}
+
+#[test]
+fn a_rollout_does_not_spend_the_quota_of_an_instance_that_has_outlived_its_slot() {
+    let with_cpus = |replicas, cpus| pb::Service {
+        task: stopping_first("web", 1, cpus, 0).task,
+        ..stopping_slowly(replicas)
+    };
+    let mut cluster = with_quota(3, "cpus:5");
+    cluster.deploy(&[with_cpus(1, 4.0)]).run(60);
+    cluster.deploy(&[with_cpus(1, 1.0)]).run(30);
+    cluster.change(StackChange::Scale("web".into(), 0)).run(5);
+
+    cluster.deploy(&[with_cpus(2, 3.0)]).run(30);
+    assert_eq!(cluster.tasks("web").len(), 2, "no instance starts beside the two that are stopping");
+}
+
+#[test]
+fn a_rollout_keeps_no_quota_beyond_the_limit() {
+    let mut cluster = with_quota(3, "cpus:1");
+    cluster.deploy(&[in_rack("1", stopping_slowly(1))]).run(60);
+    cluster.deploy(&[in_rack("2", stopping_slowly(1))]).run(30);
+    let moved = cluster.tasks("web").into_iter().find(|task| task.agent != cluster.agents[0]).unwrap();
+
+    let update = pb::Service { task: service("web", "v2", 2).task, ..stopping_slowly(2) };
+    cluster.deploy(&[in_rack("2", update)]).run(1);
+    cluster.report(&moved, TaskState::Failed, None).run(400);
+    assert_eq!(cluster.programs("web"), ["v2"]);
+}
+
+#[test]
+fn an_agent_of_version_0_1_gets_no_instance_with_a_working_directory() {
+    let mut web = service("web", "v1", 1);
+    mesarch_mesos_api::job::set_workdir(web.task.as_mut().unwrap(), "/srv".to_owned());
+
+    let mut cluster = Cluster::new(1);
+    assert_eq!(cluster.deploy(&[web]).run(30), [""; 0]);
+    assert_eq!(cluster.waits("web"), [WaitReason::Constraints]);
 }
 
 #[test]

@@ -6,7 +6,7 @@ use mesarch_state::{
     State,
     model::{
         Agent, Task,
-        stack::{Location, Pause, Service, ServiceSpec, Slot, Stack, WaitReason},
+        stack::{Location, Pause, Service, ServiceSpec, Slot, Stack, StopReason, WaitReason},
     },
 };
 use mesarch_types::{
@@ -199,6 +199,7 @@ impl<'a> Snapshot<'a> {
                 Some(_) if agent.record.administration.drain.is_some() => {}
                 // An update may reuse the quota of a removed slot while its instance stops.
                 Some(slot) if self.slots.iter().all(|known| known.name != slot) => {}
+                Some(_) if self.has_outlived_its_slot(occupant) => cpus += occupant.size.cpus,
                 Some(slot) => {
                     let least = slots.entry(slot).or_insert(occupant.size.cpus);
                     *least = occupant.size.cpus.min(*least);
@@ -207,6 +208,14 @@ impl<'a> Snapshot<'a> {
             }
         }
         cpus + slots.values().sum::<i64>()
+    }
+
+    /// Returns true for an instance whose slot was removed. A new slot may have the same name.
+    fn has_outlived_its_slot(&self, occupant: &Occupant<'_>) -> bool {
+        let instance =
+            occupant.task.and_then(|task| self.state.stack_of(&task.framework)?.instance(&task.spec.id));
+        let retirement = instance.and_then(|(_, instance)| instance.retirement);
+        matches!(retirement, Some((StopReason::ScaledDown | StopReason::ServiceStopped, _)))
     }
 
     /// The CPUs of a team's owed slots that have nothing on an agent that the masters hear.

@@ -228,6 +228,11 @@ impl Slot {
         self.place.as_ref().map_or_else(|| self.lost_size.clone(), |place| place.resources.quantities())
     }
 
+    /// Returns true if the slot has had a place, and still needs one.
+    pub fn is_owed(&self) -> bool {
+        !self.is_complete && (self.place.is_some() || self.is_displaced())
+    }
+
     /// Returns true if the slot owns quota, and has lost its place.
     pub fn is_displaced(&self) -> bool {
         !self.lost_size.is_empty()
