@@ -62,7 +62,7 @@ fn task_ids<'a>(slots: &[SlotFacts<'a>]) -> Vec<&'a TaskId> {
 }
 
 /// Returns true if a slot has had two definitions in the present rollout, and no slot was added since. A team
-/// without a quota has none to own.
+/// without a quota has none to own, and one above its limit does not keep the excess.
 fn has_had_spare_slot(snapshot: &Snapshot<'_>, slots: &[SlotFacts<'_>], deadlines: &mut Deadlines) -> bool {
     let has_two = |slot: &SlotFacts<'_>| {
         let instances = slot.tasks.iter().filter_map(|task| slot.service.instances.get(&task.spec.id));
@@ -72,9 +72,10 @@ fn has_had_spare_slot(snapshot: &Snapshot<'_>, slots: &[SlotFacts<'_>], deadline
 
     let first = &slots[0];
     let owed = slots.iter().filter(|slot| slot.is_owed).count();
-    let has_limit = snapshot.limit(first.team()).is_some();
+    let has_quota =
+        snapshot.limit(first.team()).is_some_and(|limit| snapshot.occupied_cpus(first.team()) <= limit);
     deadlines
-        .latch(("spare", first.name, first.service.revision, owed), has_limit && slots.iter().any(has_two))
+        .latch(("spare", first.name, first.service.revision, owed), has_quota && slots.iter().any(has_two))
 }
 
 fn check_rollout(

@@ -231,8 +231,13 @@ impl<'a> Snapshot<'a> {
 
     /// The most that a team is charged under any rules, without holds and offers.
     pub(super) fn greatest_use(&self, team: &str) -> i64 {
+        self.occupied_cpus(team) + self.kept_cpus(team)
+    }
+
+    /// The CPUs of a team's occupants and reservations.
+    pub(super) fn occupied_cpus(&self, team: &str) -> i64 {
         let occupied: i64 = self.occupants_of(team).map(|(_, occupant)| occupant.size.cpus).sum();
-        occupied + self.reserved_cpus(team, |_| true) + self.kept_cpus(team)
+        occupied + self.reserved_cpus(team, |_| true)
     }
 
     /// The most that the services of a team own beyond what they have on agents that the masters hear.
