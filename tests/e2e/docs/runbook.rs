@@ -34,7 +34,7 @@ const FOLLOWED: [&str; 9] = [
 const HERE: [&str; 2] = ["get masters", "get agents"];
 
 /// Commands that are only mentioned in the text. Other tests run them with arguments.
-const NAMED: [&str; 3] = ["join-token create master", "members remove", "gone"];
+const NAMED: [&str; 4] = ["join-token create master", "members remove", "gone", "doctor"];
 
 /// Commands of the binary in a text: complete lines, and commands in backquotes.
 fn commands(text: &str) -> Vec<&str> {

@@ -118,7 +118,7 @@ pub(crate) fn explain_wait(view: &ServiceView<'_>, slot: SlotId) -> Option<Strin
         WaitReason::GangTooLarge | WaitReason::Resources | WaitReason::Quota if target.spec.is_gang() => {
             agents().and_then(|agents| gang_size(view, target, reason, agents))
         }
-        WaitReason::Constraints => level_1::explain_old_agent(view, target)
+        WaitReason::Constraints => old_agent(view, target)
             .or_else(|| absent_match(view, target))
             .or_else(|| constraints(view, target)),
         WaitReason::Unreachable => unheard_agent(view, target)
@@ -192,6 +192,14 @@ fn absence(state: &State, id: &AgentId) -> Option<String> {
         Some(_) => return None,
     };
     Some(format!("{problem}; the instance starts when it returns"))
+}
+
+/// Names an agent that a slot could use after its upgrade.
+fn old_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
+    let level = level_1::needed_agent_level(target.spec);
+    let mut old = view.context.state.agents().filter(|agent| agent.spec.feature_level < level);
+    let host = &old.find(|agent| filter::matches(view, agent, target.spec))?.spec.hostname;
+    Some(format!("{host} runs version 0.1, which lacks `working_dir` and `x-mesarch.output`; upgrade it"))
 }
 
 fn constraints(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {

@@ -2,17 +2,10 @@
 //! The agents of version 0.1 also ignore some fields of a task.
 
 use mesarch_proto::fields;
-use mesarch_state::{
-    LEVEL_2,
-    model::{
-        Agent,
-        stack::{ServiceSpec, WaitReason},
-    },
-};
+use mesarch_state::{LEVEL_2, model::stack::ServiceSpec};
 use mesarch_types::{Millis, OUTPUT_LABEL, WORKDIR_LABEL};
 
 use crate::{
-    agents::filter::{matches, narrow},
     context::{Context, ServiceView, Target},
     replacement::grace_period,
 };
@@ -48,25 +41,9 @@ pub(crate) fn end_of_grace(view: &ServiceView<'_>, target: Target<'_>) -> Millis
     end.at.saturating_add(grace_period(&target.spec.template.task)).saturating_add(KILL_MARGIN)
 }
 
-/// Removes the agents that would ignore a part of the task. A deploy is refused while the cluster has one,
-/// but it can join later.
-pub(crate) fn without_old_agents<'a>(
-    agents: Vec<&'a Agent>,
-    spec: &ServiceSpec,
-) -> Result<Vec<&'a Agent>, WaitReason> {
-    let needed = needed_level(spec);
-    narrow(agents, WaitReason::Constraints, |agent| agent.spec.feature_level >= needed)
-}
-
-/// Names an agent that a slot could use after its upgrade.
-pub(crate) fn explain_old_agent(view: &ServiceView<'_>, target: Target<'_>) -> Option<String> {
-    let needed = needed_level(target.spec);
-    let mut old = view.context.state.agents().filter(|agent| agent.spec.feature_level < needed);
-    let host = &old.find(|agent| matches(view, agent, target.spec))?.spec.hostname;
-    Some(format!("{host} runs version 0.1, which lacks `working_dir` and `x-mesarch.output`; upgrade it"))
-}
-
-fn needed_level(spec: &ServiceSpec) -> u32 {
+/// The least feature level of an agent that ignores no part of a task. A deploy is refused while the cluster
+/// has an older agent, but one can join later.
+pub(crate) fn needed_agent_level(spec: &ServiceSpec) -> u32 {
     let mut labels = fields::TaskInfo(&spec.template.task).labels();
     if labels.any(|(key, _)| key == WORKDIR_LABEL || key == OUTPUT_LABEL) { LEVEL_2 } else { 0 }
 }

@@ -212,7 +212,9 @@ fn without_obstacles<'a>(
     for &(condition, reason) in conditions::obstacles(&spec.template) {
         agents = narrow(agents, reason, |agent| !conditions::of_agent(view, &agent.id).contains(condition))?;
     }
-    let agents = level_1::without_old_agents(agents, spec)?;
+
+    let level = level_1::needed_agent_level(spec);
+    let agents = narrow(agents, WaitReason::Constraints, |agent| agent.spec.feature_level >= level)?;
     narrow(agents, WaitReason::NoUserNamespace, |agent| {
         !conditions::lacks_user_namespace(view, &agent.id, &spec.template)
     })
