@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use mesarch_testkit::{Cluster, FaultyHost, Settings};
@@ -122,6 +123,9 @@ async fn full_disk(disk: &Path) -> Result<()> {
     };
     let alerts = ["MesarchMasterDiskLow", "MesarchAgentDiskLow", "MesarchMasterFull", "MesarchLeaderFull"];
     prometheus.expect(&alerts, fill).await?;
+
+    // A leader records its problems after 10 s. The disk refuses that, but no caller is rejected.
+    tokio::time::sleep(Duration::from_secs(15)).await;
     let subscribe = async { Running::start(mesarch(&cluster.addresses()[0], &["run", "--quiet", "true"])?) };
     prometheus.expect(&["MesarchCallsRejected"], subscribe).await.map(drop)
 }

@@ -223,7 +223,12 @@ impl LeaderHandle {
     /// Adds the command of a caller to the proposal queue. Checks the feature level that the command needs.
     pub(crate) async fn propose(&self, command: Encoded) -> Result<PendingProposal, EnqueueError> {
         command.requirements.check(|| self.handles.newest().state.level())?;
-        self.enqueue(command).await
+
+        let proposed = self.enqueue(command).await;
+        if matches!(proposed, Err(EnqueueError::Busy)) {
+            metrics::busy();
+        }
+        proposed
     }
 
     async fn enqueue(&self, command: Encoded) -> Result<PendingProposal, EnqueueError> {
@@ -302,10 +307,7 @@ fn refused(error: &ProposeError) -> EnqueueError {
     match error {
         ProposeError::NotLeader { .. } => EnqueueError::NotLeader,
         ProposeError::TooLarge { bytes, max } => EnqueueError::TooLarge { bytes: *bytes, max: *max },
-        ProposeError::Busy | ProposeError::Full(_) | ProposeError::Stopped => {
-            metrics::busy();
-            EnqueueError::Busy
-        }
+        ProposeError::Busy | ProposeError::Full(_) | ProposeError::Stopped => EnqueueError::Busy,
     }
 }
 
