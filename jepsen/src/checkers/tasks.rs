@@ -180,6 +180,8 @@ struct TaskHistory<'a> {
     start_failed: bool,
     /// True if the last ACCEPT came after a restore.
     after_restore: bool,
+    /// True if an ACCEPT came before a restore, so that the backup may lack its launch.
+    may_be_forgotten: bool,
     /// Number of updates at the last restore. The masters have forgotten which of them were acknowledged.
     before_restore: usize,
     violations: Vec<(Promise, String)>,
@@ -220,6 +222,7 @@ impl<'a> TaskHistory<'a> {
     /// Handles the restore of a backup. The masters may have forgotten launches and acknowledgements.
     fn restore(&mut self) {
         self.framework_ends();
+        self.may_be_forgotten = true;
         self.before_restore = self.uuids.len();
     }
 
@@ -294,8 +297,12 @@ impl<'a> TaskHistory<'a> {
     }
 
     /// Handles the refusal of an ACCEPT whose offers were no longer valid, or whose task id was still in use.
-    /// This is an anomaly if the task was launched.
+    /// This is an anomaly if the masters must know that the task was launched.
     fn on_refusal(&mut self, state: TaskState) {
+        // Restored masters learn of the task only when its agent reconnects.
+        if self.last.is_some() && self.may_be_forgotten {
+            return;
+        }
         if self.last.is_some() {
             let seen = format!("{}, as if it had not been launched", state.as_str_name());
             self.report(Promise::AcceptedIsKnown, seen);

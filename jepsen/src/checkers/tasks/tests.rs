@@ -282,6 +282,19 @@ fn a_restore_may_forget_launches_and_acknowledgements_but_no_running_task() {
 }
 
 #[test]
+fn restored_masters_may_refuse_the_repetition_of_a_launch_that_the_backup_lacks() {
+    let restored = [entry(Info, Event::Restored)];
+    let first = [accept(Invoke), accept(Unknown)];
+    // The framework reads the update of the old masters only after the new ones have answered its call.
+    let repeated = life(&[refusal(TaskDropped)]);
+
+    assert_eq!(check(&[&first[..], &restored, &repeated].concat(), &marks(1, 1)), []);
+
+    let anomalies = check(&[&restored[..], &first, &repeated].concat(), &marks(1, 1));
+    assert_eq!(anomalies[0].promise, AcceptedIsKnown, "the new masters had launched the task");
+}
+
+#[test]
 fn only_after_a_restore_may_the_masters_take_an_earlier_task_for_a_new_one() {
     let restored = entry(Info, Event::Restored);
     let corrected = [accept(Invoke), accept(Ok), not_launched(), reconcile(), answer(TaskGone)];
