@@ -98,3 +98,11 @@ async fn compressed_headers_do_not_fill_the_memory() {
 async fn unread_responses_do_not_fill_the_memory() {
     flood(96, &requests(1000, END_HEADERS | END_STREAM, &head(GET, "/state"))).await.unwrap();
 }
+
+/// hyper's own detection skips the empty line, and then speaks HTTP/2.
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_empty_line_before_the_preface_does_not_evade_the_budget() {
+    let requests = requests(1000, END_HEADERS | END_STREAM, &head(GET, "/state"));
+    flood(96, &[b"\r\n", &requests[..]].concat()).await.unwrap();
+}

@@ -4,6 +4,8 @@
 //! request. The estimate must come before the decoder, which also keeps unfinished headers, trailers and
 //! unread responses that no handler sees.
 
+use crate::http_version::{HttpVersion, PREFACE};
+
 /// Cost of the buffers of an HTTP connection, including one HTTP/1 request with 100 headers, in bytes.
 const CONNECTION_COST: usize = 48 << 10;
 /// Cost of an HTTP/2 request with its task and its response, in bytes.
@@ -15,8 +17,6 @@ const HEADER_BYTE_COST: usize = 160;
 /// Cost of one byte of HTTP/1. Short pipelined requests have longer responses, which the client may not read.
 const HTTP1_BYTE_COST: usize = 32;
 
-/// First bytes of an HTTP/2 connection (RFC 9113, section 3.4).
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Size of the header of an HTTP/2 frame: 3 bytes of length, 1 of type, and 5 that do not matter here.
 const FRAME_HEADER_BYTES: usize = 9;
 /// Frame types that contain headers.
@@ -29,15 +29,15 @@ const CONTINUATION: u8 = 9;
 pub(crate) enum InputCost {
     /// Each byte costs one byte.
     Received,
-    /// This many bytes have arrived, and they match [`PREFACE`].
-    Preface(usize),
+    /// Before the first byte of an HTTP connection.
+    Start(HttpVersion),
     Http1,
     /// Inside the header of an HTTP/2 frame.
     FrameHeader {
         bytes: [u8; FRAME_HEADER_BYTES],
         count: usize,
     },
-    /// Inside the payload of an HTTP/2 frame.
+    /// Inside the payload of an HTTP/2 frame, or inside the preface.
     Payload {
         missing: usize,
         byte_cost: usize,
@@ -45,8 +45,6 @@ pub(crate) enum InputCost {
 }
 
 impl InputCost {
-    /// The start of an HTTP connection of any version.
-    pub(crate) const HTTP: Self = Self::Preface(0);
     const FRAME: Self = Self::FrameHeader { bytes: [0; FRAME_HEADER_BYTES], count: 0 };
 
     /// Returns the cost of the next input, in bytes.
@@ -66,15 +64,12 @@ impl InputCost {
         match *self {
             Self::Received => (input.len(), input.len()),
             Self::Http1 => (input.len(), input.len() * HTTP1_BYTE_COST),
-            Self::Preface(count) => {
-                *self = if input[0] != PREFACE[count] {
-                    Self::Http1
-                } else if count + 1 == PREFACE.len() {
-                    Self::FRAME
-                } else {
-                    Self::Preface(count + 1)
+            Self::Start(version) => {
+                *self = match version {
+                    HttpVersion::Http1 => Self::Http1,
+                    HttpVersion::Http2 => Self::Payload { missing: PREFACE.len(), byte_cost: 0 },
                 };
-                (1, if count == 0 { CONNECTION_COST } else { 0 })
+                (0, CONNECTION_COST)
             }
             Self::FrameHeader { mut bytes, count } if count + 1 < FRAME_HEADER_BYTES => {
                 bytes[count] = input[0];
@@ -108,8 +103,8 @@ mod tests {
         [vec![0, high, low, kind, 0, 0, 0, 0, 1], vec![HEADERS; length.into()]].concat()
     }
 
-    fn cost(input: &[u8], piece_bytes: usize) -> usize {
-        let mut cost = InputCost::HTTP;
+    fn cost(version: HttpVersion, input: &[u8], piece_bytes: usize) -> usize {
+        let mut cost = InputCost::Start(version);
         input.chunks(piece_bytes).map(|piece| cost.of(piece)).sum()
     }
 
@@ -119,12 +114,16 @@ mod tests {
         let input = [PREFACE, &frames.concat()[..]].concat();
         let expected = CONNECTION_COST + REQUEST_COST + 3 * OTHER_FRAME_COST + 307 * HEADER_BYTE_COST + 1000;
         for piece_bytes in [1, 2, 9, 10, 4096] {
-            assert_eq!(cost(&input, piece_bytes), expected, "in pieces of {piece_bytes} bytes");
+            assert_eq!(
+                cost(HttpVersion::Http2, &input, piece_bytes),
+                expected,
+                "in pieces of {piece_bytes} bytes"
+            );
         }
     }
 
     #[test]
-    fn input_without_the_preface_is_http1() {
-        assert_eq!(cost(b"POST /", 1), CONNECTION_COST + 4 * HTTP1_BYTE_COST);
+    fn all_bytes_of_http1_cost_the_same() {
+        assert_eq!(cost(HttpVersion::Http1, b"POST /", 1), CONNECTION_COST + 6 * HTTP1_BYTE_COST);
     }
 }

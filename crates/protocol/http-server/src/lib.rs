@@ -32,6 +32,7 @@ mod connection_timeouts;
 mod content_encoding;
 mod cross_origin;
 pub mod grpc;
+mod http_version;
 mod input_cost;
 mod limits;
 mod message_stream;

@@ -37,6 +37,7 @@ use crate::{
     admission::{Admitted, name_of},
     connection_timeouts::{ConnectionTimeouts, RequestGuard, TimeoutReason},
     grpc::{self, Services},
+    http_version::{self, HttpVersion},
     input_cost::InputCost,
     message_stream::{MessageStream, NewestRequest},
     metrics::{self, RejectReason},
@@ -436,10 +437,25 @@ async fn serve_requests<S: ConnectionService>(
     must_close: impl Future<Output = TimeoutReason>,
     stop: &CancellationToken,
 ) {
-    let builder = builder(&handler.port, Spawner(handler.service.clone()));
+    let mut must_close = std::pin::pin!(must_close);
+    let detected = tokio::select! {
+        biased;
+        detected = http_version::detect(stream) => detected,
+        _ = &mut must_close => Err(io::ErrorKind::TimedOut.into()),
+        () = stop.cancelled() => Err(io::ErrorKind::ConnectionAborted.into()),
+    };
+    let (version, stream) = match detected {
+        Ok(detected) => detected,
+        Err(error) => {
+            tracing::debug!(%error, "a connection ended before its first request");
+            return;
+        }
+    };
+
+    let builder = builder(&handler.port, version, Spawner(handler.service.clone()));
     let newest = Arc::<NewestRequest>::default();
     let account = handler.stranger.as_ref().map(|stranger| stranger.decoded.clone());
-    let stream = ChargedStream::new(stream, account, InputCost::HTTP);
+    let stream = ChargedStream::new(stream, account, InputCost::Start(version));
     let stream = MessageStream { stream: TrafficChannel::Api.meter(stream), newest: newest.clone() };
 
     let service = service_fn(move |request: Request<Incoming>| {
@@ -484,8 +500,15 @@ fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_tcp_user_timeout(stream, wait_ms)?)
 }
 
-fn builder<S: ConnectionService>(port: &Port, spawner: Spawner<S>) -> Builder<Spawner<S>> {
-    let mut builder = Builder::new(spawner);
+fn builder<S: ConnectionService>(
+    port: &Port,
+    version: HttpVersion,
+    spawner: Spawner<S>,
+) -> Builder<Spawner<S>> {
+    let mut builder = match version {
+        HttpVersion::Http1 => Builder::new(spawner).http1_only(),
+        HttpVersion::Http2 => Builder::new(spawner).http2_only(),
+    };
     let limits = &port.limits;
     let streams_max = match port.admission.mode {
         SecurityMode::Required => SECURE_STREAMS_PER_CONNECTION_MAX,
