@@ -18,6 +18,7 @@ const GROWTH_MIB_MAX: u64 = 224;
 /// Timeout for a whole flood, on a busy machine.
 const FLOOD_WITHIN: Duration = Duration::from_secs(180);
 
+const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const SETTINGS: u8 = 4;
 const PING: u8 = 6;
@@ -46,17 +47,20 @@ fn requests(count: u32, flags: u8, head: &[u8]) -> Vec<u8> {
     input
 }
 
-/// Returns `Ok` when the server has answered the ping, and an error when it has closed the connection.
-async fn send(stream: &mut TcpStream, input: &[u8]) -> std::io::Result<()> {
+/// Sends the input, and returns the length of the first frame of this kind that the server sends. Fails if
+/// the server closes the connection before.
+async fn send(stream: &mut TcpStream, input: &[u8], awaited_kind: u8) -> std::io::Result<u32> {
     stream.write_all(input).await?;
     let mut stream = BufReader::new(stream);
     let mut header = [0; 9];
-    while header[3] != PING {
+    loop {
         stream.read_exact(&mut header).await?;
         let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
         stream.read_exact(&mut vec![0; length as usize]).await?;
+        if header[3] == awaited_kind {
+            return Ok(length);
+        }
     }
-    Ok(())
 }
 
 fn peak_mib(node: &Node) -> Result<u64> {
@@ -72,7 +76,7 @@ async fn flood(connections: usize, input: &[u8]) -> Result<()> {
         let open = (0..connections).map(|_| async {
             let mut stream = TcpStream::connect(node.address).await?;
             // The server may close any of these connections.
-            drop(send(&mut stream, input).await);
+            drop(send(&mut stream, input, PING).await);
             anyhow::Ok(stream)
         });
         let _open = timeout(FLOOD_WITHIN, try_join_all(open)).await.context("the server does not read")??;
@@ -105,4 +109,21 @@ async fn unread_responses_do_not_fill_the_memory() {
 async fn an_empty_line_before_the_preface_does_not_evade_the_budget() {
     let requests = requests(1000, END_HEADERS | END_STREAM, &head(GET, "/state"));
     flood(96, &[b"\r\n", &requests[..]].concat()).await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_error_does_not_quote_all_of_a_long_request() {
+    // A `HealthCheckRequest` for a service whose name has 16,000 bytes. An error encodes each as `%01`.
+    let message = [&b"\x0a\x80\x7d"[..], &[1; 16_000]].concat();
+    let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let mut input = requests(1, END_HEADERS, &head(POST, "/grpc.health.v1.Health/Check"));
+    input.extend(frame(DATA, END_STREAM, 1, &body));
+
+    let cluster = Cluster::start(1, 1, secure()).await.unwrap();
+    for node in [&cluster.masters[0], &cluster.agents[0]] {
+        let mut stream = TcpStream::connect(node.address).await.unwrap();
+        let length = timeout(FLOOD_WITHIN, send(&mut stream, &input, HEADERS)).await.unwrap().unwrap();
+        assert!((4 << 10..13 << 10).contains(&length), "{} sends headers of {length} bytes", node.name);
+    }
 }

@@ -54,6 +54,13 @@ const UNREAD_BYTES_MAX: usize = 512 << 20;
 const UNCOUNTED_BYTES: usize = 64 << 10;
 static UNREAD: LazyLock<ByteBudget> = LazyLock::new(|| ByteBudget::new(UNREAD_BYTES_MAX));
 
+/// Header or trailer with the message of an error, which is percent-encoded.
+const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+/// Number of bytes that a shortened message keeps from each end.
+const MESSAGE_END_BYTES: usize = 2 << 10;
+/// Encoded size above which a message is shortened, in bytes. The encoding takes up to three bytes for one.
+const MESSAGE_BYTES_MAX: usize = 3 * 2 * MESSAGE_END_BYTES;
+
 /// Header with the timeout of a call.
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -106,7 +113,7 @@ pub(crate) async fn answer(
         OPERATOR_CALLS.iter().any(|end| request.uri().path().ends_with(*end)) && !context.caller.is_admin;
     request.extensions_mut().insert(context);
 
-    let work = call(services.clone(), &bodies, request).map(|response| {
+    let work = call(services.clone(), &bodies, request).map(with_short_message).map(|response| {
         if is_counted {
             response.map(|body| Body::new(body.map_frame(|frame| count_unread(&UNREAD, frame))))
         } else {
@@ -127,6 +134,36 @@ pub(crate) async fn answer(
         () = sleep_until(deadline) => expired().into_http(),
         answered = work => answered,
     }
+}
+
+/// Limits the message of an error, in the headers or in the trailers.
+///
+/// Many messages quote the request, and escapes can make it ten times as long. Flow control does not apply to
+/// headers and trailers, so they stay in memory until the client reads them.
+fn with_short_message(mut response: Response<Body>) -> Response<Body> {
+    shorten_message(response.headers_mut());
+    response.map(|body| {
+        Body::new(body.map_frame(|mut frame| {
+            if let Some(trailers) = frame.trailers_mut() {
+                shorten_message(trailers);
+            }
+            frame
+        }))
+    })
+}
+
+/// Removes the middle of a long message. Its start usually names the field, and its end the problem.
+fn shorten_message(headers: &mut HeaderMap) {
+    if headers.get(MESSAGE).is_none_or(|message| message.len() <= MESSAGE_BYTES_MAX) {
+        return;
+    }
+    let Some(status) = Status::from_header_map(headers) else { return };
+
+    let message = status.message();
+    let start = &message[..message.floor_char_boundary(MESSAGE_END_BYTES)];
+    let end = &message[message.ceil_char_boundary(message.len().saturating_sub(MESSAGE_END_BYTES))..];
+    // Fails only for a text that is not valid in a header.
+    let _ = Status::new(status.code(), format!("{start} [...] {end}")).add_header(headers);
 }
 
 /// Counts a large response until its client has read it. Replaces the response by an error at the limit.
@@ -313,6 +350,29 @@ pub trait BytesService: Clone + Send + Sync + 'static {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn long_messages_lose_their_middle_in_headers_and_trailers() {
+        let fitting = "a".repeat(MESSAGE_BYTES_MAX);
+        let long = format!("name: {} is unknown", "€".repeat(20_000));
+        let short = format!("name: {} [...] {} is unknown", "€".repeat(680), "€".repeat(679));
+
+        for (message, expected) in [(&fitting, &fitting), (&long, &short)] {
+            let mut headers = HeaderMap::new();
+            Status::not_found(message).add_header(&mut headers).unwrap();
+            let body = Body::from("data").with_trailers(std::future::ready(Some(Ok(headers.clone()))));
+            let mut response = Response::new(Body::new(body));
+            *response.headers_mut() = headers;
+
+            let (parts, body) = with_short_message(response).into_parts();
+            let body = body.collect().await.unwrap();
+            for headers in [&parts.headers, body.trailers().unwrap()] {
+                let status = Status::from_header_map(headers).unwrap();
+                assert_eq!(status.code(), tonic::Code::NotFound);
+                assert_eq!(status.message(), expected);
+            }
+        }
+    }
 
     #[test]
     fn grpc_timeouts_are_digits_and_a_unit() {
