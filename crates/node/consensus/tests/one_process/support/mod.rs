@@ -486,7 +486,7 @@ impl Cluster {
         // A real process takes its threads with it. Here, the writer of a snapshot can outlive its node.
         let snapshots = self.disks[&id].0.path().join("snapshots");
         let deadline = Instant::now() + SNAPSHOT_WRITER_WAIT;
-        while has_unfinished_file(&snapshots) && Instant::now() < deadline {
+        while is_writing_snapshot(&snapshots) && Instant::now() < deadline {
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -577,9 +577,13 @@ pub(crate) async fn until<T>(mut probe: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-fn has_unfinished_file(folder: &Path) -> bool {
+/// A writer first has an unfinished file. After the rename there are three snapshots, until the writer has
+/// removed the oldest one.
+fn is_writing_snapshot(folder: &Path) -> bool {
     let Ok(entries) = std::fs::read_dir(folder) else { return false };
-    entries.flatten().any(|entry| entry.path().extension().is_some_and(|extension| extension == "unfinished"))
+    let names: Vec<String> = entries.flatten().map(|entry| entry.file_name().display().to_string()).collect();
+    let count = |suffix| names.iter().filter(|name| name.ends_with(suffix)).count();
+    count(".unfinished") > 0 || count(".snapshot") > 2
 }
 
 /// Default options, with [`PATIENT_TIMING`].
