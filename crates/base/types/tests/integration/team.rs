@@ -174,6 +174,20 @@ fn only_a_further_team_extends_permissions() {
 }
 
 #[test]
+fn a_first_account_extends_permissions_and_another_one_does_not() {
+    let with_account = |account: Option<&str>| {
+        let rights = Rights { unix_user: account.map(str::to_owned), ..rights(&["shop"]) };
+        Acls::default().permissions_with(Some("ann"), rights)
+    };
+    let earlier = with_account(Some("ann"));
+
+    assert!(earlier.extends(&with_account(None)));
+    assert!(earlier.extends(&earlier));
+    assert!(!with_account(Some("bob")).extends(&earlier));
+    assert!(!with_account(None).extends(&earlier));
+}
+
+#[test]
 fn names_and_numbers_have_one_form() {
     assert!(["shop", "0-a_b", &"a".repeat(63)].into_iter().all(is_team_name));
     assert!(
