@@ -131,6 +131,9 @@ enum Command {
         /// Crates to check, for example `security`. By default, all crates with such decisions.
         #[arg(value_name = "CRATE")]
         only: Vec<String>,
+        /// Check only the decisions about this topic.
+        #[arg(long)]
+        topic: Option<mutants::Topic>,
     },
     /// Upgrades a cluster under load from an older version.
     ///
@@ -160,7 +163,7 @@ fn main() -> anyhow::Result<ExitCode> {
         Command::Sim { options } => steps::sim(&options),
         Command::Turmoil { seeds, first } => steps::turmoil(first, seeds),
         Command::SelfTest { only, seeds } => self_test::self_test(only.as_deref(), seeds),
-        Command::Mutants { only } => mutants::mutants(&only),
+        Command::Mutants { only, topic } => mutants::mutants(&only, topic),
         Command::UpgradeTest { from } => upgrade::upgrade_test(from.as_deref()),
     }
 }

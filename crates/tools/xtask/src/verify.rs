@@ -250,7 +250,7 @@ fn run_part(run: &mut Run, part: Part, seed: u64, soak_minutes: u32) -> Result<(
             run.step("self-test", || self_test::self_test(None, self_test::SEEDS))?;
         }
         Part::Mutants => {
-            run.step("mutants", || mutants::mutants(&[]))?;
+            run.step("mutants", || mutants::mutants(&[], None))?;
         }
         Part::Features => check_features(run)?,
         Part::Advisories => {

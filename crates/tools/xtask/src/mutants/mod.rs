@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 
 use crate::steps::{cargo, finish, hide_package_variables, root, say};
 
@@ -27,6 +28,17 @@ use crate::steps::{cargo, finish, hide_package_variables, root, say};
 const VERSION: &str = "27.1.0";
 /// Time after which the tests of a mutant count as hanging, in seconds.
 const TEST_SECONDS_MAX: &str = "120";
+
+/// What a decision is about.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Topic {
+    /// Checks of an identity or a permission
+    Permissions,
+    /// Decisions that delete data, or start a writer on data
+    Data,
+    /// Decisions that preempt a task
+    Preemption,
+}
 
 /// Decisions of one crate, with the tests that must notice their mutants.
 struct Target {
@@ -45,16 +57,28 @@ struct Target {
     accepted: &'static [(&'static str, &'static str)],
 }
 
-fn targets() -> impl Iterator<Item = &'static Target> {
-    permissions::TARGETS.iter().chain(data::TARGETS).chain(preemption::TARGETS)
+/// Returns the targets of one topic, or of all topics.
+fn targets(only: Option<Topic>) -> impl Iterator<Item = &'static Target> {
+    let topics = [
+        (Topic::Permissions, permissions::TARGETS),
+        (Topic::Data, data::TARGETS),
+        (Topic::Preemption, preemption::TARGETS),
+    ];
+    let chosen = topics.into_iter().filter(move |(topic, _)| only.is_none_or(|only| only == *topic));
+    chosen.flat_map(|(_, targets)| targets)
 }
 
-/// Tests the mutants of the crates in `only`, or of all targets if `only` is empty.
-pub(crate) fn mutants(only: &[String]) -> Result<ExitCode> {
-    let names: BTreeSet<_> = targets().map(|target| target.name).collect();
+/// Tests the mutants of the crates in `only`, or of all crates if `only` is empty. Without a `topic`, tests
+/// those of all topics.
+pub(crate) fn mutants(only: &[String], topic: Option<Topic>) -> Result<ExitCode> {
+    let names: BTreeSet<_> = targets(topic).map(|target| target.name).collect();
     let names: Vec<_> = names.into_iter().collect();
     for name in only {
-        ensure!(names.contains(&name.as_str()), "{name} has no mutants; choose from {}", names.join(", "));
+        ensure!(
+            names.contains(&name.as_str()),
+            "{name} has no such mutants; choose from {}",
+            names.join(", ")
+        );
     }
 
     let program = install()?;
@@ -65,7 +89,7 @@ pub(crate) fn mutants(only: &[String]) -> Result<ExitCode> {
     source_copy::refresh(&root()?, &folder.join("sources"))?;
 
     let mut problems = Vec::new();
-    for (position, target) in targets().enumerate() {
+    for (position, target) in targets(topic).enumerate() {
         if !only.is_empty() && !only.iter().any(|name| name == target.name) {
             continue;
         }
@@ -298,7 +322,7 @@ mod tests {
     /// Finds a function that was renamed or moved, without a run of the mutants.
     #[test]
     fn all_listed_functions_exist() {
-        for target in targets() {
+        for target in targets(None) {
             for (file, functions) in target.functions {
                 let path =
                     root().unwrap().join(format!("crates/{}/{}/src/{file}", target.group, target.name));
