@@ -160,6 +160,22 @@ fn diagnosis_shows_tasks_but_neither_enters_them_nor_reads_their_files() {
 }
 
 #[test]
+fn an_account_allows_only_its_own_programs_and_sandboxes() {
+    let ann = Rights { unix_user: Some("ann".to_owned()), ..rights(&[]) };
+
+    for action in [RunTask, AttachOutput, AccessSandbox] {
+        assert!(ann.allows(action, Some("ann"), None), "{action:?}");
+        assert!(!ann.allows(action, Some("bob"), None), "{action:?}");
+        assert!(!rights(&[]).allows(action, None, None), "{action:?}");
+    }
+
+    // The objects of these actions only happen to have the account's name.
+    for action in [RegisterFramework, UseSecret, ManageStack] {
+        assert!(!ann.allows(action, Some("ann"), None), "{action:?}");
+    }
+}
+
+#[test]
 fn only_a_further_team_extends_permissions() {
     let member = member_of(&["shop"]);
     assert!(member.extends(&member) && member_of(&["blog", "shop"]).extends(&member));

@@ -10,7 +10,11 @@ use prost::Message;
 
 use crate::{
     Command, State, Viewer,
-    command::{AgentSpec, MarkUnreachable, RegisterAgent, SecurityChange, SetQuota, SetWeights, TaskSpec},
+    command::{
+        AgentSpec, AuditSubject, Audited, MarkUnreachable, RegisterAgent, SecurityChange, SetQuota,
+        SetWeights, TaskSpec,
+    },
+    model::Origin,
     testing::*,
 };
 
@@ -111,6 +115,34 @@ fn hidden_tasks_stay_hidden_on_an_unreachable_agent() {
 }
 
 #[test]
+fn hidden_reservations_stay_hidden_on_an_unreachable_agent() {
+    let mut world = world();
+    let agents = world.state.agents().map(|agent| (agent.id.clone(), agent.link)).collect();
+    world.apply(Command::MarkUnreachable(MarkUnreachable { agents }));
+
+    let shows_reservation = |hidden_role| {
+        let copy = Viewer(&without(Action::ViewRole, hidden_role)).restrict(&world.state);
+        let mut resources = copy.unreachable_agents().flat_map(|away| away.agent.spec.total.iter());
+        resources.any(|resource| resource.reserved_role().is_some())
+    };
+    assert!(shows_reservation("other"));
+    assert!(!shows_reservation("eng"));
+}
+
+#[test]
+fn a_restricted_copy_has_no_audit_trail() {
+    let mut world = world();
+    let subject =
+        AuditSubject::Note { action: "a".into(), object: String::new(), values: Default::default() };
+    world.apply(Command::Audited(Audited { origin: Origin::default(), subject }));
+    assert_eq!(world.state.audit().count(), 1);
+
+    let copy = Viewer(&without(Action::ViewTask, "ann")).restrict(&world.state);
+
+    assert_eq!(copy.audit().count(), 0);
+}
+
+#[test]
 fn a_hidden_framework_stays_hidden_if_some_tasks_are_hidden_too() {
     let rule = |object: &str| {
         vec![Rule { principals: Entity::None, objects: Entity::Some([object.to_owned()].into()) }]
@@ -157,8 +189,10 @@ fn a_read_only_user_sees_no_variables() {
     let command =
         Some(CommandInfo { environment: Some(Environment { variables }), uris, ..CommandInfo::default() });
     let executor = ExecutorInfo { command: command.clone(), ..ExecutorInfo::default() };
+    // Responses take `data` only from the executor's own record, never from the copy in the `TaskInfo`.
+    let with_data = ExecutorInfo { data: Some("HIDDEN".into()), ..executor.clone() };
     let mut spec = task_with_executor("t", "e");
-    spec.executor.as_mut().unwrap().info = executor.encode_to_vec().into();
+    spec.executor.as_mut().unwrap().info = with_data.encode_to_vec().into();
     spec.info = TaskInfo { command, executor: Some(executor), ..TaskInfo::default() }.encode_to_vec().into();
     world.launch(&framework, &agent, &spec);
     let permissions = Acls::default().permissions_with(
