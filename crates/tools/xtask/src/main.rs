@@ -122,7 +122,7 @@ enum Command {
         #[arg(long, default_value_t = self_test::SEEDS, value_parser = clap::value_parser!(u64).range(1..))]
         seeds: u64,
     },
-    /// Checks that tests notice every change to a decision about permissions or data.
+    /// Checks that tests notice every change to a decision about permissions, data or preemption.
     ///
     /// Covers the functions that check an identity or a permission, delete data, or start a writer on data.
     /// Installs `cargo-mutants` in `target/tools` first. Changes and builds only a copy of the sources in

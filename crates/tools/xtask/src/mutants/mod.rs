@@ -29,7 +29,7 @@ const VERSION: &str = "27.1.0";
 /// Time after which the tests of a mutant count as hanging, in seconds.
 const TEST_SECONDS_MAX: &str = "120";
 
-/// What a decision is about.
+/// A group of decisions whose mutants can run alone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Topic {
     /// Checks of an identity or a permission
