@@ -129,6 +129,11 @@ impl Connection {
         self.sender.is_ready()
     }
 
+    /// Waits until the connection can take a request.
+    pub(crate) async fn ready(&mut self) -> Result<(), TransportError> {
+        self.sender.ready().await.map_err(|_| TransportError::NotSent)
+    }
+
     /// Sends a request and waits for the head of the response.
     pub(crate) async fn send(
         &mut self,
@@ -137,7 +142,7 @@ impl Connection {
     ) -> Result<Response<Incoming>, TransportError> {
         request.headers_mut().extend(self.authorization.clone().map(|value| (header::AUTHORIZATION, value)));
         timeout(within, async {
-            self.sender.ready().await.map_err(|_| TransportError::NotSent)?;
+            self.ready().await?;
             self.sender.try_send_request(request).await.map_err(|mut error| match error.take_message() {
                 Some(_) => TransportError::NotSent,
                 None => TransportError::Broken(error.into_error()),

@@ -34,7 +34,10 @@ enum Reply {
 
 impl FakeMaster {
     pub(crate) async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        Self::with_listener(TcpListener::bind("127.0.0.1:0").await.unwrap())
+    }
+
+    pub(crate) fn with_listener(listener: TcpListener) -> Self {
         let address = listener.local_addr().unwrap().to_string();
         let (sender, requests) = mpsc::channel(64);
         tokio::spawn(async move {

@@ -18,6 +18,7 @@ use rand::seq::SliceRandom;
 use tokio::sync::mpsc::error::SendError;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::asked_masters::{AskedMasters, MasterIdentity};
@@ -86,8 +87,9 @@ pub(super) enum Phase {
 enum AttemptResult {
     Stream(Box<Stream>),
     Redirect(String),
-    /// Nothing was sent, because this master has an unanswered request under another name.
-    AlreadyAsked,
+    /// Nothing was sent, because this master has an unanswered request under another name, or because the
+    /// search has ended.
+    NotSent,
     /// This master does not lead or cannot be reached. The text is the reason.
     Unavailable(String),
     TimedOut(String),
@@ -221,6 +223,9 @@ impl Session {
     /// well, so that a hung machine does not delay the search. Requests that are still unanswered at the end
     /// remain in `requests`.
     ///
+    /// No request is sent after the end. It would reach the next leader with an outdated subscription, and
+    /// open a stream that nobody reads. The framework would lose its offers when that stream closes.
+    ///
     /// # Errors
     /// Returns an error if all masters reject the first subscription. Later subscriptions are retried: a
     /// master that knows the framework ends it with an ERROR event, so a rejection comes from another service
@@ -232,6 +237,9 @@ impl Session {
         requests: &mut Requests,
     ) -> Result<Stream, String> {
         requests.clear();
+        let search_ended = CancellationToken::new();
+        let _end_on_return = search_ended.drop_guard_ref();
+
         let mut backoff = Backoff::new();
         let mut round = new_round(&self.masters(), lost_leader);
         let reported = self.watch.newest().leader;
@@ -251,7 +259,7 @@ impl Session {
             // Ask the next master that has no unanswered request.
             while let Some(master) = round.pop_front() {
                 if awaited.insert(master.clone()) {
-                    requests.push(self.subscribe(master).boxed());
+                    requests.push(self.subscribe(master, search_ended.clone()).boxed());
                     break;
                 }
             }
@@ -306,7 +314,7 @@ impl Session {
                     }
                     continue;
                 }
-                AttemptResult::AlreadyAsked => continue,
+                AttemptResult::NotSent => continue,
                 AttemptResult::TimedOut(reason) => {
                     self.subscribe_timeout = doubled(self.subscribe_timeout, ANSWER_TIMEOUT_MAX);
                     may_accept = true;
@@ -345,8 +353,12 @@ impl Session {
         leader_watch::known(&self.options.masters, &self.watch.newest())
     }
 
-    /// Sends SUBSCRIBE to one master. Returns the master as well.
-    fn subscribe(&self, master: String) -> impl Future<Output = (String, AttemptResult)> + use<> {
+    /// Sends SUBSCRIBE to one master, if it is connected before the search ends. Returns the master as well.
+    fn subscribe(
+        &self,
+        master: String,
+        search_ended: CancellationToken,
+    ) -> impl Future<Output = (String, AttemptResult)> + use<> {
         let media = self.options.content_type.as_str();
         let mut headers = vec![
             ("content-type", media.to_owned()),
@@ -365,8 +377,17 @@ impl Session {
         let access = self.options.access.clone();
         let asked = self.asked_masters.clone();
         async move {
-            let result = match subscribe_at(&access, &asked, &master, &headers, body, subscribe_timeout).await
-            {
+            let attempt = async {
+                let (connection, identity) = tokio::select! {
+                    biased;
+                    () = search_ended.cancelled() => return Ok(AttemptResult::NotSent),
+                    connected = connect(&access, &master) => connected?,
+                };
+                let Some(_guard) = asked.insert(identity) else { return Ok(AttemptResult::NotSent) };
+                subscribe_at(connection, &master, &headers, body, subscribe_timeout).await
+            };
+
+            let result = match attempt.await {
                 Ok(result) => result,
                 Err(error @ TransportError::Silent(_)) => {
                     AttemptResult::TimedOut(format!("{master}: {error}"))
@@ -579,14 +600,11 @@ async fn stream_of_pending_request(requests: &mut Requests) -> Option<Stream> {
     timeout(NEXT_MASTER_AFTER, stream).await.ok()?
 }
 
-async fn subscribe_at(
+/// Returns a connection that sends a request without waiting, and the identity of its master.
+async fn connect(
     access: &crate::Access,
-    asked: &AskedMasters,
     master: &str,
-    headers: &[(&'static str, String)],
-    body: Bytes,
-    subscribe_timeout: Duration,
-) -> Result<AttemptResult, TransportError> {
+) -> Result<(Connection, MasterIdentity), TransportError> {
     let (mut connection, key) = Connection::open_with_key(access, crate::MachineRole::Master, master).await?;
     let identity = match key {
         Some(key) => MasterIdentity::Key(key),
@@ -594,8 +612,18 @@ async fn subscribe_at(
             mesarch_security::resolve(master).await.map_err(TransportError::Connect)?,
         ),
     };
-    let Some(_guard) = asked.insert(identity) else { return Ok(AttemptResult::AlreadyAsked) };
 
+    connection.ready().await?;
+    Ok((connection, identity))
+}
+
+async fn subscribe_at(
+    mut connection: Connection,
+    master: &str,
+    headers: &[(&'static str, String)],
+    body: Bytes,
+    subscribe_timeout: Duration,
+) -> Result<AttemptResult, TransportError> {
     let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
     let request = request(Method::POST, master, PATH, &headers, body)?;
     let response = connection.send(request, subscribe_timeout).await?;

@@ -6,6 +6,7 @@ use mesarch_proto::link::{
     self,
     agent_link_server::{self, AgentLink},
 };
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use super::fake_master::{FakeMaster, FakeRequest, of_type};
@@ -631,6 +632,33 @@ async fn a_slow_leader_with_two_addresses_keeps_the_later_subscription() {
     assert!(matches!(scheduler.next().await.unwrap(), Event::Disconnected { .. }));
     let event = timeout(WITHIN, scheduler.next()).await.unwrap().unwrap();
     assert!(matches!(event, Event::Subscribed { resumed: true, .. }));
+}
+
+#[tokio::test]
+async fn the_next_leader_gets_no_request_of_an_earlier_search() {
+    // While the queue of a listener is full, a connection attempt is ignored, and repeated after a second.
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let listener = socket.listen(0).unwrap();
+    let slow_address = listener.local_addr().unwrap();
+    let _queued = TcpStream::connect(slow_address).await.unwrap();
+
+    // The leader answers so late that the SDK also connects to the slow master.
+    let mut leader = FakeMaster::start().await;
+    let masters = vec![leader.address.clone(), slow_address.to_string()];
+    let mut scheduler = Scheduler::start(Options::new(masters, framework("f")));
+    let stream = leader.request().await;
+    tokio::time::sleep(Duration::from_millis(400)).await;
+    stream.subscribed("s1", "F1").await;
+    assert!(matches!(scheduler.next().await.unwrap(), Event::Subscribed { .. }));
+
+    // The slow master accepts that connection. The runtime is blocked, so that the attempt does not time out.
+    rustix::net::listen(&listener, 16).unwrap();
+    let mut next_leader = FakeMaster::with_listener(listener);
+    std::thread::sleep(Duration::from_millis(1500));
+
+    drop(stream);
+    assert_eq!(next_leader.request().await.header("mesarch-resume"), Some("s1"));
 }
 
 #[tokio::test]
