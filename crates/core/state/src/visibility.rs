@@ -149,7 +149,7 @@ impl Viewer<'_> {
             info.check.as_mut().and_then(|check| check.command.as_mut()).map(|check| &mut check.command);
         remove_variables([info.command.as_mut(), health_check, check], info.container.as_mut());
         if let Some(executor) = &mut info.executor {
-            remove_variables([executor.command.as_mut()], executor.container.as_mut());
+            remove_executor_variables(executor);
         }
         copy.spec.info = Instructions::of_task(&task.spec.info).attach(info.encode_to_vec().into());
         if let Some(executor) = &mut copy.spec.executor {
@@ -216,11 +216,16 @@ impl Viewer<'_> {
     }
 }
 
-/// Frameworks store variables also in `data`.
 fn executor_without_variables(info: &Bytes) -> Bytes {
-    let mut info = ExecutorInfo { data: None, ..ExecutorInfo::decode(info.clone()).unwrap_or_default() };
-    remove_variables([info.command.as_mut()], info.container.as_mut());
+    let mut info = ExecutorInfo::decode(info.clone()).unwrap_or_default();
+    remove_executor_variables(&mut info);
     info.encode_to_vec().into()
+}
+
+fn remove_executor_variables(executor: &mut ExecutorInfo) {
+    // Frameworks store variables also in `data`.
+    executor.data = None;
+    remove_variables([executor.command.as_mut()], executor.container.as_mut());
 }
 
 fn remove_variables<const N: usize>(

@@ -188,11 +188,10 @@ fn a_read_only_user_sees_no_variables() {
     let uris = vec![Uri { value: "https://ann:HIDDEN@host/a".to_owned(), ..Uri::default() }];
     let command =
         Some(CommandInfo { environment: Some(Environment { variables }), uris, ..CommandInfo::default() });
-    let executor = ExecutorInfo { command: command.clone(), ..ExecutorInfo::default() };
-    // Responses take `data` only from the executor's own record, never from the copy in the `TaskInfo`.
-    let with_data = ExecutorInfo { data: Some("HIDDEN".into()), ..executor.clone() };
+    let executor =
+        ExecutorInfo { command: command.clone(), data: Some("HIDDEN".into()), ..ExecutorInfo::default() };
     let mut spec = task_with_executor("t", "e");
-    spec.executor.as_mut().unwrap().info = with_data.encode_to_vec().into();
+    spec.executor.as_mut().unwrap().info = executor.encode_to_vec().into();
     spec.info = TaskInfo { command, executor: Some(executor), ..TaskInfo::default() }.encode_to_vec().into();
     world.launch(&framework, &agent, &spec);
     let permissions = Acls::default().permissions_with(
