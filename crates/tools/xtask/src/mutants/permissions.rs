@@ -108,14 +108,17 @@ pub(super) const TARGETS: &[Target] = &[
             ("apply/operation.rs", "fits_share"),
             (
                 "apply/security.rs",
-                "join revoke_key revoke_unused_key admit_master use_join_token check_teams add_team \
-                 check_user_inherits_nothing check_team_inherits_nothing",
+                "change_security join revoke_key revoke_unused_key admit_master use_join_token \
+                 check_teams add_team check_user_inherits_nothing check_team_inherits_nothing",
             ),
             ("apply/sign_in.rs", "remove_issuer remove_rule remove_rules_of_team user_with_rights"),
             ("apply/victims.rs", "preemption_message"),
             ("model/security.rs", "is_retired admitting_token is_or_was_team"),
             ("queries.rs", "has_too_many_unread"),
-            ("visibility.rs", "sees_all sees_all_details sees_role sees_framework sees_task sees framework"),
+            (
+                "visibility.rs",
+                "sees_all sees_all_details sees_role sees_framework sees_task sees restrict framework",
+            ),
         ],
         accepted: &[
             (

@@ -83,6 +83,18 @@ fn audited(command: Command) -> Command {
 }
 
 #[test]
+fn a_new_cluster_is_permissive_only_on_request() {
+    for permissive in [false, true] {
+        let mut world = World::new();
+        let admin = ("admin".into(), user(true));
+        let change = SecurityChange::Initialize { authority: authority(1, None), admin, permissive };
+        secure(&mut world, change).unwrap();
+
+        assert_eq!(world.state.security().acls.as_ref().unwrap().permissive, permissive);
+    }
+}
+
+#[test]
 fn a_token_admits_one_machine_of_its_role_which_may_repeat_its_request() {
     let mut world = secured();
     assert_eq!(secure(&mut world, join(Some("t"), 1, None)), Err(SecurityError::InvalidToken));
