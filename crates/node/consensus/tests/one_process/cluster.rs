@@ -234,8 +234,10 @@ async fn an_isolated_leader_reports_lost_commands() {
         cluster.connect(id, false).await;
     }
     // Commands that are appended before the leader notices the loss stay in the log, so they do not count as
-    // lost yet. A read fails when the leader notices it.
+    // lost yet. A failed read does not show that it has noticed, because a read can time out earlier.
     assert_eq!(handle.read_barrier().await, Err(ReadError::NoQuorum));
+    timeout(PATIENCE, handle.abandoned()).await.unwrap();
+
     let mut losses = handle.losses();
     for (options, results) in [(ProposeOptions::default(), false), (PROMISED, true)] {
         let given_up = handle.propose_in(options, term, command(1)).await.unwrap();
