@@ -223,8 +223,9 @@ impl Session {
     /// well, so that a hung machine does not delay the search. Requests that are still unanswered at the end
     /// remain in `requests`.
     ///
-    /// No request is sent after the end. It would reach the next leader with an outdated subscription, and
-    /// open a stream that nobody reads. The framework would lose its offers when that stream closes.
+    /// Requests that are still connecting at the end are cancelled. Nothing polls them while the stream is
+    /// read, so they would reach the next leader, with an outdated subscription. Giving one up there would
+    /// disconnect the framework, which would lose its offers.
     ///
     /// # Errors
     /// Returns an error if all masters reject the first subscription. Later subscriptions are retried: a
@@ -600,7 +601,7 @@ async fn stream_of_pending_request(requests: &mut Requests) -> Option<Stream> {
     timeout(NEXT_MASTER_AFTER, stream).await.ok()?
 }
 
-/// Returns a connection that sends a request without waiting, and the identity of its master.
+/// Connects to a master, and returns its identity as well.
 async fn connect(
     access: &crate::Access,
     master: &str,
@@ -613,6 +614,7 @@ async fn connect(
         ),
     };
 
+    // Otherwise `send` would wait for this, when the end of the search can no longer cancel the request.
     connection.ready().await?;
     Ok((connection, identity))
 }

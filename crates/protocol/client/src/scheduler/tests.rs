@@ -636,7 +636,7 @@ async fn a_slow_leader_with_two_addresses_keeps_the_later_subscription() {
 
 #[tokio::test]
 async fn the_next_leader_gets_no_request_of_an_earlier_search() {
-    // While the queue of a listener is full, a connection attempt is ignored, and repeated after a second.
+    // With a full listen backlog, the kernel drops a connection attempt, which is repeated after a second.
     let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(0).unwrap();
