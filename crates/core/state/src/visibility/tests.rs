@@ -14,7 +14,7 @@ use crate::{
         AgentSpec, AuditSubject, Audited, MarkUnreachable, RegisterAgent, SecurityChange, SetQuota,
         SetWeights, TaskSpec,
     },
-    model::Origin,
+    model::{Origin, ProblemReport},
     testing::*,
 };
 
@@ -140,6 +140,19 @@ fn a_restricted_copy_has_no_audit_trail() {
     let copy = Viewer(&without(Action::ViewTask, "ann")).restrict(&world.state);
 
     assert_eq!(copy.audit().count(), 0);
+}
+
+#[test]
+fn past_problems_are_hidden_because_they_may_name_hidden_objects() {
+    let mut world = world();
+    let problem =
+        ProblemReport { code: "lost".into(), ids: vec!["ann".into()], cause: String::new(), since: None };
+    world.apply(Command::RecordProblems(vec![problem]));
+    assert_eq!(world.state.problem_records().len(), 1);
+
+    let copy = Viewer(&without(Action::ViewTask, "ann")).restrict(&world.state);
+
+    assert_eq!(copy.problem_records(), []);
 }
 
 #[test]

@@ -185,6 +185,65 @@ fn a_rejected_change_of_users_changes_nothing() {
 }
 
 #[test]
+fn only_the_last_administrator_cannot_be_removed() {
+    let mut world = secured();
+    let users = vec![("ann".into(), user(true)), ("bob".into(), user(false))];
+    secure(&mut world, SecurityChange::AddUsers(users)).unwrap();
+
+    let results =
+        ["admin", "ann", "bob"].map(|name| secure(&mut world, SecurityChange::RemoveUser(name.into())));
+
+    assert_eq!(results, [Ok(()), Err(SecurityError::LastAdmin), Ok(())]);
+}
+
+/// Gives the administrator another token, and returns its id.
+fn add_user_token(world: &mut World, hash: u8, expires: Option<WallMillis>) -> String {
+    let verifier = Verifier::Token { hash: [hash; 32], proof_key: Bytes::new() };
+    let credential = Credential { verifier, created: WallMillis(0), expires };
+    let id = credential.id();
+    secure(world, SecurityChange::AddCredential("admin".into(), credential)).unwrap();
+    id
+}
+
+fn credential_ids(world: &World) -> Vec<String> {
+    world.state.security().users["admin"].credentials.iter().map(Credential::id).collect()
+}
+
+#[test]
+fn a_new_token_of_a_user_replaces_only_expired_ones() {
+    let mut world = secured();
+    let now = world.at().wall;
+    let valid = add_user_token(&mut world, 1, Some(WallMillis(u64::MAX)));
+    add_user_token(&mut world, 2, Some(now));
+
+    let new = add_user_token(&mut world, 3, None);
+
+    assert_eq!(credential_ids(&world), ["password", &valid, &new]);
+}
+
+#[test]
+fn only_the_named_token_of_a_user_is_revoked() {
+    let mut world = secured();
+    let revoked = add_user_token(&mut world, 1, None);
+    let kept = add_user_token(&mut world, 2, None);
+    let revoke = SecurityChange::RemoveCredential("admin".into(), revoked.clone());
+
+    let results = [secure(&mut world, revoke.clone()), secure(&mut world, revoke)];
+
+    assert_eq!(results, [Ok(()), Err(SecurityError::Unknown("token", revoked))]);
+    assert_eq!(credential_ids(&world), ["password", &kept]);
+}
+
+#[test]
+fn each_sign_out_is_counted_so_that_no_earlier_session_is_valid() {
+    let mut world = secured();
+    for expected in 1..=2 {
+        secure(&mut world, SecurityChange::EndSessions("admin".into())).unwrap();
+        assert_eq!(world.state.security().users["admin"].sign_outs, expected);
+    }
+}
+
+#[test]
 fn the_audit_trail_has_the_values_of_applied_changes_and_survives_a_snapshot() {
     let mut world = secured();
     secure(&mut world, join(Some("t"), 1, Some(1))).unwrap();
