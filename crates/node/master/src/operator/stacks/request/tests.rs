@@ -274,6 +274,19 @@ fn only_its_team_and_the_acl_manage_a_stack() {
 }
 
 #[test]
+fn a_stack_keeps_its_unix_user() {
+    let mut cluster = Cluster::new();
+    let admin = Permissions::all();
+    let as_user =
+        |user: &str| Change::Deploy(Definition { user: user.into(), ..definition("", Value::Null) });
+    cluster.expect(&admin, "a", as_user("www"), "");
+
+    cluster.expect(&admin, "a", as_user("root"), "x-mesarch.user: cannot change from www");
+    cluster.expect(&admin, "a", as_user("www"), "");
+    cluster.expect(&admin, "a", as_user(""), "");
+}
+
+#[test]
 fn a_member_may_stop_but_not_start_what_an_administrator_has_deployed() {
     let mut cluster = Cluster::new();
     let alice = cluster.user(&["shop"], &[]);
@@ -765,6 +778,10 @@ fn each_change_of_a_privileged_service_needs_consent_again() {
     ] {
         assert_eq!(cluster.missing("a", change.clone(), &[]), [""; 0], "{change:?}");
     }
+
+    // A restart changes the template, but not what it runs.
+    cluster.expect(&admin, "a", Change::Restart("web".into()), "");
+    assert_eq!(cluster.missing("a", Change::Rollback(1), &[]), [""; 0]);
 
     cluster.expect(&admin, "a", deploy("shop", Value::Null), "");
     assert_eq!(cluster.missing("a", Change::Rollback(1), &[]), consent);
