@@ -638,12 +638,9 @@ pub(crate) fn of_master(health: &Health, member: &Member) -> Option<Problem> {
         )
     } else if vitals.is_cut_off {
         let cause = format!("{name} is not reached by most agents");
-        problem(
-            Code::MasterCutOff,
-            cause,
-            "It cannot work as the leader",
-            "Check the firewalls before its client port",
-        )
+        let remedy = "Agents return to a restarted master within about 10 s. If they do not, check the \
+                      firewalls before its client port";
+        problem(Code::MasterCutOff, cause, "It cannot work as the leader", remedy)
     } else if (is_unhealthy && !is_blocked) || is_stalled {
         let remedy = "`mesarch members list` shows whether it catches up";
         problem(Code::MasterBehind, format!("{name} is behind the leader"), consequence, remedy)

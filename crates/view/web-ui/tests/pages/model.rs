@@ -125,6 +125,16 @@ fn each_fault_of_an_engine_is_named_but_an_agent_may_have_none() {
     assert!(found.iter().all(|problem| problem.code() != Code::EngineFault), "{found:?}");
 }
 
+/// Agents pause between their attempts to reach a master, so each longer restart causes this problem.
+#[test]
+fn a_master_that_agents_miss_may_only_have_restarted() {
+    let vitals = Some(MemberVitals { is_cut_off: true, ..MemberVitals::default() });
+    let member = Member { node: 2, is_healthy: Some(true), vitals, ..Member::default() };
+
+    let problem = view(&Cluster::new()).problems(&Health { members: vec![member], ..healthy() }).remove(0);
+    assert!(problem.remedy.contains("restarted") && problem.remedy.contains("firewalls"), "{problem:?}");
+}
+
 #[test]
 fn each_sickness_of_a_master_is_named() {
     let mut cluster = Cluster::new();
