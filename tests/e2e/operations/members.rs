@@ -227,12 +227,12 @@ async fn shown(cluster: &Cluster, master: usize, healthy: f64) -> Result<()> {
     .await
 }
 
-/// Repeats a command until its output has this text.
+/// Repeats a command until its output has this text. One space in the text matches the padding of a column.
 async fn prints(masters: &str, command: &str, text: &str) -> Result<()> {
     let mut last = String::new();
     let found = wait_for(&format!("`{command}` to print {text:?}"), async || {
         last = run(masters, &[command]).await.ok()?.out;
-        last.contains(text).then_some(())
+        last.split_whitespace().collect::<Vec<_>>().join(" ").contains(text).then_some(())
     })
     .await;
     found.context(last)
@@ -396,10 +396,15 @@ async fn elect_twice() -> Result<()> {
     let second = (first + 1) % 3;
     let [first_id, second_id] = [first, second].map(|master| cluster.node_id(master).to_string());
     good(&masters, &["members", "transfer", "--to", &second_id]).await?;
-    let handover = format!("{second_id}  elected  after master {first_id}: it handed over on request");
+
+    // The leader records the host names soon after the start. From then on, all events show them.
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let [first_label, second_label] = [first_id, second_id].map(|id| format!("{id} ({host})"));
+    let handover = format!("{second_label} elected after master {first_label}: it handed over on request");
     prints(&masters, "events", &handover).await?;
+
     cluster.masters[second].kill()?;
-    prints(&masters, "events", &format!("elected  after master {second_id}: it refused connections")).await
+    prints(&masters, "events", &format!("elected after master {second_label}: it refused connections")).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
