@@ -227,12 +227,13 @@ async fn shown(cluster: &Cluster, master: usize, healthy: f64) -> Result<()> {
     .await
 }
 
-/// Repeats a command until its output has this text. One space in the text matches the padding of a column.
+/// Repeats a command until one line of its output has this text. Repeated spaces in the output count as one.
 async fn prints(masters: &str, command: &str, text: &str) -> Result<()> {
     let mut last = String::new();
     let found = wait_for(&format!("`{command}` to print {text:?}"), async || {
         last = run(masters, &[command]).await.ok()?.out;
-        last.split_whitespace().collect::<Vec<_>>().join(" ").contains(text).then_some(())
+        let mut lines = last.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
+        lines.any(|line| line.contains(text)).then_some(())
     })
     .await;
     found.context(last)
